@@ -215,6 +215,7 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
       CheckpointError: The checkpoint cannot be read.
     """
     folder = storage.path(folder)
+    consistency.check_same_checkpoint("--workdir", str(folder))
     run = frozen.restored(consistency.build_alike(config, folder=folder), folder)
     config = run.config  # It has the model's revision, and numbers in place of "auto".
     theirs = workdir.num_nodes_of(folder, config, field="--workdir")

@@ -142,6 +142,46 @@ class Cluster:
             script.write_text("\n".join(["#!/bin/sh", "case $1 in", *cases, "esac", "exit 1\n"]))
             script.chmod(0o755)
 
+    def start_ssh(self):
+        """Replaces the stand-in for ssh by an OpenSSH server on each host, with a new key.
+
+        A login gets none of the test's variables, except those that are given here.
+        """
+        require(shutil.which("sshd"), "this test needs sshd; run .ci/install-packages")
+        del self.environment["PRTE_MCA_plm_ssh_agent"]
+        self.head.run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", "/run/key")
+        private, public = (self.head.path(f"/run/{x}").read_text() for x in ("key", "key.pub"))
+        kept = {
+            "PYTHONPATH",
+            "PYTHONUNBUFFERED",
+            "JAX_PLATFORMS",
+            "LD_PRELOAD",
+            "PYTHONMALLOC",
+        } & self.environment.keys()
+        for host in self.hosts:
+            settings = [
+                f"ListenAddress {host.name}",
+                f"HostKey {HOME}/.ssh/id_ed25519",
+                "AuthenticationMethods publickey",
+                "Subsystem sftp internal-sftp",
+                "SetEnv " + " ".join(f'"{name}={self.environment[name]}"' for name in kept),
+            ]
+            files = {
+                "id_ed25519": private,
+                "authorized_keys": public,
+                "known_hosts": f"host* {public}",
+                "sshd_config": "\n".join(settings),
+                # OpenSSH takes the home from here, so it never reads the machine's own keys.
+                "passwd": f"root:*:0:0::{HOME}:/bin/bash\nsshd:*:99:99::/run/sshd:/bin/false\n",
+            }
+            host.run("mkdir", "--mode=700", ".ssh", "/run/sshd")
+            for name, text in files.items():
+                (path := host.path(f"{HOME}/.ssh/{name}")).write_text(text)
+                path.chmod(0o600)
+            host.run("mount", "--bind", ".ssh/passwd", "/etc/passwd")
+            server = host.start(shutil.which("sshd"), "-D", "-e", "-f", f"{HOME}/.ssh/sshd_config")
+            until(lambda server=server: "Server listening" in server.output(), server)
+
     def start_pods(self, *command, count=None, devices=1, **options):
         """Starts a command on each host, with the variables that the JobSet gives its pods."""
         hosts = self.hosts[:count]

@@ -13,6 +13,7 @@ from jaxdec.errors import TrainingInterruptedError
 from jaxdec.training import device_memory
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.loop import step_loop
+from jaxdec.training.loop.first_host_store import store_for
 from jaxdec.training.loop.lifecycle import start_run
 from jaxdec.training.loop.reporter import Reporter
 from jaxdec.training.loop.run_context import RunContext
@@ -25,7 +26,7 @@ def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callbac
     # The processes of a mesh must all compile, whatever each sees in its folder.
     has_ended = jax.process_count() == 1 and folder and (folder / "summary.json").exists()
     loop = step_loop.check_memory(run) if device_memory.limit() and not has_ended else None
-    store = Store(run, folder)
+    store = store_for(run, folder)
     with start_run(store, callbacks) as context:
         if context is not None:
             store.measured = train(context, None, loop)

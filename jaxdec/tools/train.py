@@ -32,7 +32,8 @@ def main(_: Sequence[str]) -> None:
         try:
             trainer.train_and_evaluate(config, folder, world)
         except TrainingDivergedError as error:
-            (folder / workdir.DIVERGED).write_bytes(str(error).encode())
+            if folder.exists():  # Without a shared disk, only the first host has it.
+                (folder / workdir.DIVERGED).write_bytes(str(error).encode())
             raise
 
 

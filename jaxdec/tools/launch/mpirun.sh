@@ -31,6 +31,17 @@ if LC_ALL=C grep -q $'[\r\357]' "$hostfile"; then
   hostfile=$scratch/hosts
 fi
 first=$(awk '{ sub(/(#|\/\/).*/, "") } NF { sub(/.*@/, "", $1); print $1; exit }' "$hostfile")
+# A login by ssh has none of this shell's variables. Open MPI sends them unencrypted, so HF_TOKEN stays.
+settings=()
+for name in $(compgen -e); do
+  case $name in
+  JAX_COORDINATOR_ADDRESS | JAX_LOCAL_DEVICE_IDS) ;;
+  NCCL_* | XLA_* | JAX_* | TFDS_* | HF_HOME | HF_HUB_* | JAXDEC_SERVICE_PORT) settings+=(-x "$name") ;;
+  esac
+done
+# Nor does a login activate the environment, whose Open MPI all hosts have at the same path.
+beside=$(dirname "$(command -v mpirun)")/python
+if [ "$(command -v python)" = "$beside" ]; then PYTHON=${PYTHON:-$beside}; fi
 export JAX_COORDINATOR_ADDRESS="$first:${PORT:-9999}"
 # Only processes that know this token can join the run.
 JAXDEC_JOB_TOKEN=$(od -An -N16 -tx1 /dev/urandom | tr -d ' \n')
@@ -57,7 +68,7 @@ copy_errors() {
 set -m
 mpirun --with-ft ulfm --hostfile "$hostfile" --map-by "ppr:$per_host:node" --bind-to none \
   ${hosts:+-n "$((hosts * per_host))"} \
-  --tag-output -x TTY_COMPATIBLE=0 ${JAXDEC_SERVICE_PORT:+-x JAXDEC_SERVICE_PORT} \
+  --tag-output -x TTY_COMPATIBLE=0 ${settings[@]+"${settings[@]}"} \
   -x JAXDEC_JOB_TOKEN -x JAX_COORDINATOR_ADDRESS "${PYTHON:-python}" "$@" \
   </dev/null 2> >(copy_errors) &
 job=$!

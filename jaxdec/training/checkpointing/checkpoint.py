@@ -119,7 +119,12 @@ class Checkpoints:
 
     Attributes:
       describe: Returns further entries for the JSON metadata of the checkpoint of a given step.
+      is_durable: Whether a run can resume from its saves.
+      is_alone: Whether process 0 writes without the others. It then always streams.
     """
+
+    is_durable = True
+    is_alone = False
 
     def __init__(
         self,
@@ -137,7 +142,7 @@ class Checkpoints:
         self._summing: threading.Thread | None = None
         self._cancelled = threading.Event()
         self._has_saved = False
-        self._streams = streams
+        self._streams = streams or self.is_alone
         self._keep_every = keep_every
         self._previous = start  # The step of the latest save.
         self._is_shared = is_shared
@@ -151,7 +156,12 @@ class Checkpoints:
             if read_only
             else self._prepare_writing(clean)
         )
-        arrays = streaming.handler() if streams else ocp.StandardCheckpointHandler()
+        if self.is_alone:
+            options.multiprocessing_options = ocp.options.MultiprocessingOptions(
+                active_processes={0}
+            )
+        handler = streaming.handler if self._streams else ocp.StandardCheckpointHandler
+        arrays = handler(multiprocessing_options=options.multiprocessing_options)
         handlers = {"state": arrays, "log": ocp.JsonCheckpointHandler()}
         verbosity = logging.get_verbosity()
         logging.set_verbosity(logging.ERROR)  # Hide Orbax's warning about read-only mode.
@@ -226,12 +236,8 @@ class Checkpoints:
         self._previous = step
         if self._is_shared:
             log["nodes"] = len(jax.tree.leaves(state.params)[0])
-            state = across_nodes.without_copies(state)
-        state = empty_arrays.padded(state)
-        save_args = jax.tree.map(_save_args, state)
-        arguments = streaming.arguments if self._streams else ocp.args.StandardSave
         items = ocp.args.Composite(
-            state=arguments(state, save_args=save_args),
+            state=self._arguments(as_stored(state, is_shared=self._is_shared)),
             log=ocp.args.JsonSave(log),
         )
         Checkpoints.wait(self)  # A failure of the previous save is reported with that step.
@@ -243,6 +249,10 @@ class Checkpoints:
             self._start_checksums(unfinished=step)
         if self._streams:
             Checkpoints.wait(self)
+
+    def _arguments(self, state: Any) -> Any:
+        arguments = streaming.arguments if self._streams else ocp.args.StandardSave
+        return arguments(state, save_args=jax.tree.map(_save_args, state))
 
     def wait(self) -> None:
         """Waits until the latest save has finished."""
@@ -272,7 +282,7 @@ class Checkpoints:
         if storage.is_remote(self.workdir) or (self._summing and self._summing.is_alive()):
             return
         steps = [step for step in self._manager.all_steps() if step != unfinished]
-        checksums.remove_others(self.workdir, steps)
+        checksums.remove_others(self.workdir, steps, alone=self.is_alone)
 
         def record() -> None:
             for step in steps:
@@ -291,6 +301,8 @@ class Checkpoints:
 
 class InMemory:
     """Replaces `Checkpoints` in a run without a workdir, and keeps only the newest state."""
+
+    is_durable = False
 
     def __init__(self) -> None:
         self._state: TrainState | None = None
@@ -334,6 +346,11 @@ class InMemory:
 
     def close(self) -> None:
         """Does nothing, because there are no pending writes."""
+
+
+def as_stored(state: TrainState, *, is_shared: bool) -> Any:
+    """Returns the arrays that a checkpoint of `state` holds."""
+    return empty_arrays.padded(across_nodes.without_copies(state) if is_shared else state)
 
 
 def _save_args(x: Any) -> ocp.SaveArgs:

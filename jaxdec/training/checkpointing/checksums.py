@@ -48,16 +48,19 @@ def write(workdir: storage.Path, step: int, cancelled: threading.Event | None = 
     storage.write_atomically(record, json.dumps(sums).encode())
 
 
-def verify(workdir: storage.Path, step: int, *, models_only: bool = False) -> None:
+def verify(
+    workdir: storage.Path, step: int, *, models_only: bool = False, alone: bool = False
+) -> None:
     """Verifies a checkpoint's checksums, and raises `DamagedCheckpointError` on a mismatch.
 
     Before raising, it reads the files again, in case a faulty read caused the mismatch. With
-    `models_only`, the optimizer state is not verified.
+    `models_only`, the optimizer state is not verified. The processes divide the files among them,
+    unless this one is `alone`.
     """
     folder = workdir / "checkpoints"
 
     def attempt() -> None:
-        if (name := damaged(workdir, step, models_only=models_only)) is not None:
+        if (name := damaged(workdir, step, models_only=models_only, alone=alone)) is not None:
             raise DamagedCheckpointError(
                 f"{folder / str(step)} is damaged: {name} does not match its checksum; to use the "
                 f"previous checkpoint, move that folder out of {folder} and rerun the command"
@@ -66,7 +69,9 @@ def verify(workdir: storage.Path, step: int, *, models_only: bool = False) -> No
     retried(f"verifying the checkpoint of step {step} in {folder}", attempt)
 
 
-def damaged(workdir: storage.Path, step: int, *, models_only: bool = False) -> str | None:
+def damaged(
+    workdir: storage.Path, step: int, *, models_only: bool = False, alone: bool = False
+) -> str | None:
     """Returns the name of a checkpoint file that is missing or fails its checksum, or else None.
 
     With `models_only`, the optimizer state is skipped. Checkpoints written by jaxdec 0.1 are always
@@ -76,7 +81,7 @@ def damaged(workdir: storage.Path, step: int, *, models_only: bool = False) -> s
       OSError: A file could not be read. This does not mean that the file is damaged.
     """
     folder, model_sums = workdir / "checkpoints" / str(step), functools.cache(_model_sums)
-    for record in _own_records(workdir, f"{step}.*.json"):
+    for record in _own_records(workdir, f"{step}.*.json", alone):
         sums = json.loads(record.read_text())
         chunks = {name for name in sums if "#" in name}
         for name in sorted(chunks if models_only and chunks else sums.keys() - chunks):
@@ -95,9 +100,9 @@ def is_noted(workdir: storage.Path, step: int) -> bool:
     return _record(workdir, step).exists()
 
 
-def remove_others(workdir: storage.Path, steps: list[int]) -> None:
+def remove_others(workdir: storage.Path, steps: list[int], *, alone: bool = False) -> None:
     """Deletes the checksum files of all checkpoints except those of `steps`."""
-    for record in _own_records(workdir, "*.*.json"):
+    for record in _own_records(workdir, "*.*.json", alone):
         if int(record.name.partition(".")[0]) not in steps:
             with storage.deleting(record):
                 record.unlink()
@@ -116,8 +121,9 @@ def _is_own(writer: str) -> bool:
     return int(writer) % jax.process_count() == jax.process_index()
 
 
-def _own_records(workdir: storage.Path, pattern: str) -> list[storage.Path]:
-    return [path for path in (workdir / FOLDER).glob(pattern) if _is_own(path.name.split(".")[1])]
+def _own_records(workdir: storage.Path, pattern: str, alone: bool) -> list[storage.Path]:
+    records = (workdir / FOLDER).glob(pattern)
+    return [path for path in records if alone or _is_own(path.name.split(".")[1])]
 
 
 def _own_files(folder: pathlib.Path) -> Iterator[pathlib.Path]:

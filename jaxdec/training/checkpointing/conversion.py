@@ -195,7 +195,7 @@ class _Planner:
     def _match_buffers(self) -> None:
         """Keeps the errors of an all-reduce, and the buffers of gossip on unchanged links."""
         result, before, now = self._result, self._before, self._now
-        for name in filter(_ERROR.search, self._wanted.keys() & self._saved.keys()):
+        for name in filter(_ERROR.search, sorted(self._wanted.keys() & self._saved.keys())):
             result.saved_names[name] = name
         ours, theirs = ({*filter(_REFERENCE.match, x)} for x in (self._wanted, self._saved))
         is_same = ours == theirs and before["nodes"] == now["nodes"]

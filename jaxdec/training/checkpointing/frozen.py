@@ -61,6 +61,15 @@ def save(run: Run, folder: storage.Path) -> None:
             checkpointer.save(path, empty_arrays.padded(arrays), force=True)
 
 
+def needs_files(run: Run, folder: storage.Path | None) -> bool:
+    """Returns whether the run has frozen parameters that `folder` holds, or would have to hold."""
+    if not jax.tree.leaves(run.model.frozen):
+        return False
+    if reference := folder and base_model.read(folder):
+        return not (reference.has_frozen and _is_published(run, reference.origin))
+    return run.origin is None or not _is_published(run, run.origin)
+
+
 def _is_published(run: Run, origin: Origin) -> bool:
     """Returns whether the frozen parameters of `run` are those of the published model `origin`."""
     if run.origin is None or not origin.lora_rank:

@@ -43,6 +43,24 @@ class _Deleter:
         self._deleter.close()
 
 
+def align_operations() -> None:
+    """Lets all processes count the saves that process 0 has made alone. All must call this.
+
+    Orbax's processes find each other by that count, so their next common save would hang.
+    """
+    try:
+        from orbax.checkpoint._src.futures.synchronization import OperationIdGenerator
+
+        advance = OperationIdGenerator.next_operation_id
+    except (ImportError, AttributeError):
+        name, consequence = "OperationIdGenerator", "a later save to a shared disk may hang"
+        errors.warn(errors.unsupported("orbax-checkpoint", name, consequence), RuntimeWarning)
+        return
+    own = advance()
+    for _ in range(own, hosts.on_process_0(lambda: own, errors.CheckpointError)):
+        advance()
+
+
 class Manager(ocp.CheckpointManager):
     """An Orbax checkpoint manager that ends all processes as soon as a background write fails.
 

@@ -9,6 +9,7 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.data import ranges
+from jaxdec.distributed import hosts
 from jaxdec.errors import ConfigError
 from jaxdec.training.checkpointing import conversion, stored, workdir
 from jaxdec.training.checkpointing.stored import StoredState
@@ -21,6 +22,7 @@ from jaxdec.training.state import TrainState
 
 # The ways to initialize nodes when their number changes.
 RULES = ("mean", "nearest")
+_SETS = ("averaged", "counters")  # Fields of a `Conversion`.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -35,6 +37,8 @@ class Source:
 def locate_source(config: ConfigDict, like: TrainState) -> Source:
     """Finds the checkpoint that `config.restore` points to, and checks that it is compatible.
 
+    All JAX processes must call this, and only the first reads.
+
     Args:
       config: The config of the new run.
       like: A state with the shapes of the new run.
@@ -44,6 +48,13 @@ def locate_source(config: ConfigDict, like: TrainState) -> Source:
         model or algorithm.
     """
     folder, step = workdir.split_path(storage.path(config.restore, "config.restore"))
+    found = hosts.on_process_0(lambda: _locate(folder, step, config, like), ConfigError)
+    return Source(folder, *found)
+
+
+def _locate(
+    folder: storage.Path, step: int | None, config: ConfigDict, like: TrainState
+) -> tuple[int, int]:
     workdir.num_nodes_of(folder, config, may_switch=True)
     model = {"params": like.params, "statistics": like.statistics}
     saved = open_compatible(folder, f"config.restore={folder}", config, model, step)
@@ -61,22 +72,30 @@ def locate_source(config: ConfigDict, like: TrainState) -> Source:
             f"config.skip_batches={skip} begins before step {saved.step}, where config.restore "
             f"starts; name an earlier checkpoint, as in config.restore={folder}/checkpoints/STEP"
         )
-    return Source(folder, saved.step, saved.nodes)
+    return saved.step, saved.nodes
 
 
 def conversion_from(source: Source, run: Run) -> conversion.Conversion:
     """Returns how to convert the checkpoint `source` of another run to the state of `run`.
 
+    All JAX processes must call this, and only the first reads.
+
     Raises:
       ConfigError: The checkpoint has the state of another optimizer.
     """
+    fields = hosts.on_process_0(lambda: _plan(source, run), ConfigError)
+    return conversion.Conversion(**fields | {x: set(fields[x]) for x in _SETS} | {"run": run})
+
+
+def _plan(source: Source, run: Run) -> dict[str, Any]:
+    """Returns the fields of the conversion, for JSON."""
     named = f"config.restore={source.folder}"
     before = workdir.read_config(source.folder, named) | {"nodes": source.nodes}
     arrays = StoredState(source.folder, source.step).arrays(run.abstract_state())
     converting = conversion.for_restore(run, before, arrays, source.step)
     if converting.mismatch:
         raise _mismatch(named, converting.mismatch, before, run.config)
-    return converting
+    return vars(converting) | {x: list(getattr(converting, x)) for x in _SETS} | {"run": None}
 
 
 def restored_state(source: Source, run: Run, read: conversion.Reader) -> tuple[TrainState, str]:

@@ -9,7 +9,7 @@ import functools
 import itertools
 import json
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 
 import jax
@@ -115,13 +115,21 @@ class StoredState:
       step: The step of the checkpoint.
       folders: Where the nodes were saved: one folder for all nodes, or one folder per node. Each
         has a checkpoints/ subfolder. By default, the workdir is searched for these folders.
+      alone: Whether this process verifies all files, instead of its share.
 
     Attributes:
       step: The step of the checkpoint.
     """
 
-    def __init__(self, workdir: storage.Path, step: int, folders: Sequence[storage.Path] = ()):
-        self.step, self._workdir = step, workdir
+    def __init__(
+        self,
+        workdir: storage.Path,
+        step: int,
+        folders: Sequence[storage.Path] = (),
+        *,
+        alone: bool = False,
+    ):
+        self.step, self._workdir, self._alone = step, workdir, alone
         folders = folders or steps(workdir).get(step, [workdir])
         self._folders = [storage.absolute(folder) for folder in folders]
         self._paths = [folder / "checkpoints" / str(step) for folder in self._folders]
@@ -191,7 +199,7 @@ class StoredState:
 
     def _verify(self, models_only: bool = False) -> None:
         for folder in dict.fromkeys(self._folders):
-            checksums.verify(folder, self.step, models_only=models_only)
+            checksums.verify(folder, self.step, models_only=models_only, alone=self._alone)
 
     @contextlib.contextmanager
     def _reading(self) -> Iterator[None]:
@@ -278,7 +286,7 @@ class StoredState:
                 return place(lambda _: np.asarray(self.step), target)
             if _is_read_together(arrays[name], target, sources):
                 return across_nodes.read_mean(arrays[name], target, next(readers))
-            return _restore_array(arrays[name], target, sources)
+            return place(shard_reader(arrays[name], target, sources), target)
 
         with self._reading():
             return migration.map_named(leaf, like)
@@ -326,7 +334,8 @@ def _is_read_together(saved: Any, like: Any, sources: Sequence[int] | None) -> b
     return has_floats and (sources is None or saved.is_shared)
 
 
-def _restore_array(saved: Any, like: Any, sources: Sequence[int] | None) -> Any:
+def shard_reader(saved: Any, like: Any, sources: Sequence[int] | None) -> Callable[[Index], Any]:
+    """Returns a function that reads one shard of `like`. See `StoredState.restore`."""
     if getattr(saved, "is_shared", False):
         sources = None
     # For each shard, the source that was read last and its values. Neighbours often share it.
@@ -350,4 +359,4 @@ def _restore_array(saved: Any, like: Any, sources: Sequence[int] | None) -> Any:
             return np.stack(list(saved.rows(index[1:])))
         return np.stack([row(node, index[1:]) for node in wanted])
 
-    return place(shard, like)
+    return shard

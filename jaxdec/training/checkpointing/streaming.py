@@ -2,6 +2,7 @@
 
 import asyncio
 import dataclasses
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -17,13 +18,14 @@ CHUNK_BYTES = 2**23  # Compressing a chunk, and later its checksum, take twice i
 
 
 @dataclasses.dataclass(frozen=True)
-class _Unread:
-    """An array of this process, which must not change until it is saved."""
+class Unread:
+    """An array that must not change until it is saved, and a function that returns its values."""
 
     array: Any
+    read: Callable[[Any], np.ndarray] = uncached_to_host
 
     def __array__(self, *_: Any, **__: Any) -> np.ndarray:
-        return uncached_to_host(self.array)
+        return self.read(self.array)
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -53,7 +55,7 @@ class _InTurn(ocp.type_handlers.NumpyHandler):
             await super()._open_and_write(np.asarray(value), *arguments, **keywords)
 
 
-def handler() -> ocp.PyTreeCheckpointHandler:
+def handler(**options: Any) -> ocp.PyTreeCheckpointHandler:
     """Returns the handler for `arguments`."""
     if not hasattr(ocp.type_handlers.NumpyHandler, "_open_and_write"):
         consequence = "a checkpoint takes as much host memory as the state"
@@ -62,13 +64,13 @@ def handler() -> ocp.PyTreeCheckpointHandler:
         )
         errors.warn(message, RuntimeWarning)
     registry = ocp.type_handlers.create_type_handler_registry(
-        (_Unread, _InTurn()), (jax.Array, ocp.type_handlers.get_type_handler(jax.Array))
+        (Unread, _InTurn()), (jax.Array, ocp.type_handlers.get_type_handler(jax.Array))
     )
-    return ocp.PyTreeCheckpointHandler(type_handler_registry=registry)
+    return ocp.PyTreeCheckpointHandler(type_handler_registry=registry, **options)
 
 
 def arguments(state: PyTree, save_args: PyTree) -> ocp.args.PyTreeSave:
     """Returns Orbax's arguments for saving a state."""
-    unread = jax.tree.map(lambda x: x if is_key(x) else _Unread(x), state)
+    unread = jax.tree.map(lambda x: x if isinstance(x, Unread) or is_key(x) else Unread(x), state)
     chunked = jax.tree.map(lambda x: dataclasses.replace(x, chunk_byte_size=CHUNK_BYTES), save_args)
     return ocp.args.PyTreeSave(unread, save_args=chunked)

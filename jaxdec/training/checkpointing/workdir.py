@@ -21,6 +21,7 @@ from jaxdec.training.tasks import task
 
 OUTPUTS = ("summary.json", "metrics.jsonl", "checkpoints", "plots")
 DIVERGED = "diverged.txt"  # It tells a sweep that the run's job need not be submitted again.
+FIRST_HOST = "first_host.txt"  # Without a shared disk, the other hosts note who has the run.
 
 # These fields may change when a run resumes, because they change what it learns only by rounding.
 _SCORING = ("eval_examples", "recalibrate_batches")  # These are fixed once the run has finished.
@@ -65,12 +66,25 @@ def check(workdir: storage.Path, config: ConfigDict) -> bool:
         if retried(f"reading {path}", path.exists):
             _check_same_run(workdir, config)
             return True
+        if problem := saved_elsewhere(workdir):
+            raise ConfigError(problem)
         if found := [name for name in OUTPUTS if (workdir / name).exists()]:
             raise ConfigError(
                 f"--workdir={workdir} holds outputs ({', '.join(found)}) of an unknown run, "
                 "without its config.json, so that run cannot be resumed; use another --workdir"
             )
     return False
+
+
+def saved_elsewhere(workdir: storage.Path) -> str:
+    """Returns why a run must not start anew, if this host has sent its checkpoints to another."""
+    if (note := read_if_exists(workdir / FIRST_HOST)) is None:
+        return ""
+    return (
+        f"--workdir={workdir} has no checkpoint on the first host, but {platform.node()} has sent "
+        f"some to {note.decode().strip() or 'another'}; copy the folder from there, or, to start "
+        "anew, remove it on all hosts or use another --workdir"
+    )
 
 
 @contextlib.contextmanager

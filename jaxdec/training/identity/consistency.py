@@ -213,9 +213,10 @@ def _describe_run(run: Run) -> dict[str, Any]:
     digests = {
         field: digest[:8] for field, digest in serialization.digests(config.to_dict()).items()
     }
+    # On a mesh, it depends on the workdir whether all hosts need the source.
+    source = bool(config.restore) if jax.process_count() > 1 else _describe_source(config.restore)
     return {
-        "config": digests
-        | {"task": task.label(config.task.to_dict()), "restore": _describe_source(config.restore)},
+        "config": digests | {"task": task.label(config.task.to_dict()), "restore": source},
         "revision of the pretrained model": run.origin and run.origin.revision,
         "parameters": _shapes((model.params, model.statistics, model.frozen)),
         "batch": _shapes(run.abstract_batch()),
@@ -229,6 +230,18 @@ def _describe_run(run: Run) -> dict[str, Any]:
 def _shapes(tree: Any) -> dict[str, str]:
     leaves = jax.tree_util.tree_leaves_with_path(tree)
     return {jax.tree_util.keystr(path): f"{x.shape} {x.dtype}" for path, x in leaves}
+
+
+def check_same_checkpoint(field: str, folder: str | None) -> None:
+    """Raises `ConfigError` unless all JAX processes find the same checkpoint in `folder`."""
+    if folder is None or jax.process_count() == 1:
+        return
+    found = JAX_PROCESSES.gather(str(_describe_source(folder)))
+    if len(found := JAX_PROCESSES.on_first(lambda: [*dict.fromkeys(found)], ConfigError)) > 1:
+        raise ConfigError(
+            f"the processes differ in {field}={folder}: {' vs. '.join(found)}; copy that folder "
+            "to all hosts"
+        )
 
 
 def _describe_source(folder: str | None) -> str | None:

@@ -195,6 +195,7 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
     ):
         runner = None
         if folder is not None:
+            log.history = store.agreed(log.history)
             store.rewind_best(folder, _rewind(log, start, settings))
         if callbacks:
             runner = CallbackRunner(callbacks, run, folder, log, checkpoints.steps)

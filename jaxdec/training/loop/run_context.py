@@ -238,7 +238,7 @@ def stop_requests(run: Run, checkpoints: Checkpoints | InMemory) -> Iterator[Ter
     Raises:
       TrainingInterruptedError: SIGTERM arrived, even if too late for the loop to notice it.
     """
-    is_saved, streams = isinstance(checkpoints, Checkpoints), []
+    is_saved, streams = checkpoints.is_durable, []
     if isinstance(run.dataset, sources.UserData):
         local = run.dataset.named_sources(run.own_nodes, run.settings.node_batch_size)
         streams = [each for each in local.values() if isinstance(each, sources.Stream)]

@@ -77,7 +77,7 @@ class Store:
         if self.run.settings.restore is not None and self._newest() is None:
             self.source = restore.locate_source(config, self.run.abstract_state())
             restore.conversion_from(self.source, self.run)  # Raises before the workdir is created.
-            self.run = frozen.restored(self.run, self.source.folder)
+            self.run = self._with_frozen(self.source.folder)
             self._warn_of_corrections(self.source.folder)
             self._saved_config = self._config_in(self.source.folder)
         if tokens := tuning_checks.untrained_tokens(self.run):
@@ -87,12 +87,12 @@ class Store:
             yield False
             return
         summary = self._create(folder)
-        workdir.check_shared(folder)
+        self._check_visible(folder)
         if summary is not None:
             self._check_task(folder, finished=True)
-            self.run, self.summary = frozen.restored(self.run, folder), summary
-            self.records = read_records(folder)
-            self.checkpoints = Checkpoints(folder, read_only=True)
+            self.run, self.summary = self._with_frozen(folder), summary
+            self.records = self.agreed(read_records(folder))
+            self._open_finished(folder)
             yield True
             return
         self.on_each_disk(lambda: check_locks(folder), ConfigError)
@@ -107,7 +107,7 @@ class Store:
                 self.on_each_disk(
                     lambda: keep_existing(folder, every, exact=exact), CheckpointError
                 )
-            self.run = frozen.restored(self.run, folder)
+            self.run = self._with_frozen(folder)
             yield False
 
     def start(self, note: Note) -> Start:
@@ -183,6 +183,10 @@ class Store:
         """Returns the result of the finished run."""
         return with_best(self._collect(), self.read_best(self.folder))
 
+    def agreed(self, records: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Returns the run's logged metrics, given those that this process has read."""
+        return records
+
     def read_best(self, folder: storage.Path | None, until: float = math.inf) -> best.Best | None:
         """Returns the model that was best at step `until`, from a workdir or else from memory."""
         return self.kept if folder is None else best.read(folder, until)
@@ -199,6 +203,15 @@ class Store:
     def on_each_disk(self, f: Callable[[], Any], error: type[Exception]) -> Any:
         """Calls `f` once per copy of the workdir. All get a JSON result, or raise its `error`."""
         return self.run.processes.on_first(f, error)
+
+    def _check_visible(self, folder: storage.Path) -> None:
+        workdir.check_shared(folder)
+
+    def _open_finished(self, folder: storage.Path) -> None:
+        self.checkpoints = Checkpoints(folder, read_only=True)
+
+    def _with_frozen(self, folder: storage.Path) -> Run:
+        return frozen.restored(self.run, folder)
 
     def _find(self, folder: storage.Path, before: float = math.inf) -> Saved | None:
         """Opens a workdir's newest checkpoint before step `before`, if it has one."""
@@ -241,7 +254,7 @@ class Store:
         """Writes what the workdir needs besides its config."""
         frozen.save(self.run, folder)
 
-    def _writer(self, folder: storage.Path, step: int, *, is_saved: bool) -> Checkpoints:
+    def _writer(self, folder: storage.Path, step: int, *, is_saved: bool) -> Checkpoints | InMemory:
         """Returns the writer for a run that starts at `step`, which may be saved already."""
         settings = self.run.settings
         is_shared = not settings.algorithm.gossips

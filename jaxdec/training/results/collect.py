@@ -2,14 +2,17 @@
 
 import dataclasses
 import functools
+import json
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NoReturn
 
 import jax
 
+from jaxdec import storage
 from jaxdec._typing import PyTree
+from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.models.adapters.base import is_key
-from jaxdec.training.checkpointing import stored
+from jaxdec.training.checkpointing import first_host, migration, stored, transfer
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory
 from jaxdec.training.checkpointing.stored_arrays import mean_of
 from jaxdec.training.placement import to_host
@@ -58,6 +61,38 @@ def collect_result(
         nodes = NodeModels({i: read(i) for i in run.placement.own if i < saved.nodes}, read)
         states = optimizer_states.from_checkpoint(saved, run)
     return make_result(run, nodes, mean, records, summary, states)
+
+
+def collect_relayed(
+    run: Run, folder: storage.Path, records: list[dict[str, Any]], summary: dict[str, Any]
+) -> Result:
+    """Like `collect_result`, for a workdir that only process 0 can read."""
+    step = run.processes.on_first(lambda: stored.latest(folder).step, ConfigError)
+    saved, like = first_host.Relayed(folder, step), run.abstract_state()
+    read: Any = functools.partial(_on_first_host, folder)
+    states = None
+    if run.processes.is_first:
+        saved.local.verify(models_only=True)
+        read = functools.partial(saved.local.node, stored_models(folder, saved.local, run.model))
+        states = optimizer_states.from_checkpoint(saved.local, run)
+    sources = range(saved.nodes) if saved.nodes == run.settings.nodes else None
+    stacked = saved.restore({"params": like.params, "statistics": like.statistics}, sources)
+    weights = transfer.hand_out(lambda _: saved.local.weights) if sources else None
+    mean = _to_host(run.evaluation().mean_model(**stacked, weights=weights))
+    wanted = run.processes.gather(json.dumps([i for i in run.placement.own if i < saved.nodes]))
+    own = transfer.hand_out(
+        lambda to: {str(i): migration.named_leaves(read(i)) for i in json.loads(wanted[to])}
+    )
+    model = like.params, like.statistics
+    held = {int(i): migration.map_named(arrays.get, model) for i, arrays in own.items()}
+    return make_result(run, NodeModels(held, read), mean, records, summary, states)
+
+
+def _on_first_host(folder: storage.Path, node: int) -> NoReturn:
+    raise CheckpointError(
+        f"node {node} was trained by another process, and the hosts do not share {folder}; ask "
+        "for it on the first process"
+    )
 
 
 def make_result(

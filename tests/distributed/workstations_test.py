@@ -1,0 +1,158 @@
+"""Hosts with ssh and disks of their own compute what hosts with a shared disk do."""
+
+import contextlib
+import json
+import os
+import pathlib
+import pydoc_data.topics
+import random
+import re
+import shutil
+import signal
+import subprocess
+import time
+
+import numpy as np
+import pyarrow.parquet
+import pytest
+import safetensors.numpy
+
+import jaxdec
+from jaxdec.data import huggingface
+from jaxdec.errors import ConfigError
+from jaxdec.training.checkpointing import migration, stored
+from jaxdec.training.reporting.metrics import read_records
+from tests import ROOT, runs, seeds
+from tests.cluster import HOME, Cluster, environment, require, until
+from tests.distributed.slurm_test import FLAGS
+from tests.programs.separate_disks import arrays_in
+
+pytestmark = pytest.mark.hosts
+
+PROGRAM = "python", ROOT / "tests/programs/separate_disks.py"
+
+
+def test_the_job_file_gives_all_hosts_the_settings_but_no_token():
+    settings = {"NCCL_IB_HCA": "=a,b", "XLA_FLAGS": "--a --b='$c'", "JAX_ENABLE_X64": "1"}
+    settings |= {"TFDS_DATA_DIR": "/my data", "HF_HUB_OFFLINE": "1"}
+    own = {"HF_TOKEN": "secret", "CUDA_VISIBLE_DEVICES": "1"}
+    program = "import json, os; open('seen', 'w').write(json.dumps(dict(os.environ)))"
+    with Cluster(2) as cluster:
+        cluster.start_ssh()
+        first, second = cluster.hosts
+        for host in cluster.hosts:
+            host.path(f"{HOME}/show.py").write_text(program)
+        first.path(f"{HOME}/hosts").write_text("host0\nhost1\n")
+        job = ROOT / "jaxdec/tools/launch/mpirun.sh"
+        first.run("bash", job, "hosts", "show.py", env=settings | own)
+        seen = json.loads(second.path(f"{HOME}/seen").read_text())
+    assert "SSH_CONNECTION" in seen
+    assert {name: seen[name] for name in settings | own if name in seen} == settings
+
+
+@pytest.mark.weekly("other_layouts")
+@pytest.mark.parametrize(
+    "names", ["frozen_parameters check allreduce_with_fsdp moved_folders", "other_layouts"]
+)
+def test_separate_disks_give_the_results_of_a_shared_one(names, tmp_path):
+    with Cluster(2, [tmp_path]) as cluster:
+        pods = cluster.start_pods(*PROGRAM, tmp_path, *names.split(), devices=2)
+        assert [pod.wait(runs.HANGS) for pod in pods] == [0, 0], "".join(x.output() for x in pods)
+
+
+@pytest.mark.weekly("resumed")
+@pytest.mark.parametrize("end", ["stopped", "resumed"])
+def test_a_full_disk_ends_all_hosts_and_keeps_the_checkpoint(end, tmp_path):
+    with Cluster(2, [tmp_path]) as cluster:
+        first = cluster.hosts[0]
+        first.run("sh", "-c", "mkdir small && mount -t tmpfs -o size=1m tmpfs small")
+        for pod in cluster.start_pods(*PROGRAM, tmp_path, "saved", "filled", devices=2):
+            assert "No space left on device" in pod.finish(1)
+        assert list(stored.steps(first.path(f"{HOME}/small/run"))) == [2]
+        if end == "resumed":
+            first.run("rm", "small/filler")
+            for pod in cluster.start_pods(*PROGRAM, tmp_path, "continued", devices=2):
+                pod.finish()
+
+
+def _tokenize(commands, folder):
+    """Runs on this machine, because the emulated hosts have no route to the Hub."""
+    (folder / "corpus").mkdir()
+    table = pyarrow.table({"text": list(pydoc_data.topics.topics.values())})
+    pyarrow.parquet.write_table(table, folder / "corpus/0.parquet")
+    try:
+        huggingface.resolve(re.search(r"--tokenizer=(\S+)", commands)[1])
+    except ConfigError as error:
+        require(False, str(error))
+    variables = os.environ | {"PATH": environment()["PATH"]}
+    subprocess.run(["bash", "-ec", commands], cwd=folder, env=variables, check=True)
+
+
+def _trainers(host):
+    """Yields the ids of a host's training processes."""
+    for process in pathlib.Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if (process / "ns/net").samefile(f"/proc/{host.pid}/ns/net") and (
+                (process / "cmdline").read_text().split("\0")[1:3] == ["-m", "jaxdec"]
+            ):
+                yield int(process.name)
+
+
+def _kill(job, host, folder, step, *, in_save, delay):
+    """Kills a host's process `delay` seconds after `step`, or after the start of the next save."""
+    until(lambda: any(record["step"] >= step for record in read_records(folder)), job)
+    [process] = _trainers(host)
+    if in_save:
+        until(lambda: any(folder.glob("checkpoints/*tmp*")), job)
+    time.sleep(delay)
+    os.kill(process, signal.SIGKILL)
+    assert job.wait(runs.HANGS) != 0, job.output()
+
+
+@pytest.mark.weekly("10")
+@pytest.mark.parametrize("kills", [1, 10])
+def test_the_manuals_commands_survive_kills_bitwise(kills, tmp_path):
+    page = (ROOT / "docs/cluster.md").read_text()
+    block = re.search(r"## Workstations.*?```bash\n(.*?)```", page, re.DOTALL)[1]
+    exports, prepare, copy, launch, flags, check, train, export = block.replace(
+        "\\\n", ""
+    ).splitlines()
+    fields = {"nodes": 3, "topology.name": "ring", "batch_size": 6, "accumulate": 2}
+    fields |= {"steps": 12 * kills + 16, "checkpoint_every": 4, "log_every": 1}
+    small = " ".join([FLAGS, *(f"--config.{name}={x}" for name, x in fields.items())])
+    rng = random.Random(seeds.first_seed())
+    _tokenize(f"{exports}\n{prepare}", tmp_path)
+
+    def start(command):
+        return first.start("bash", "-ec", f"{exports}\n{flags}\n{command}")
+
+    with Cluster(3, [tmp_path]) as cluster:
+        cluster.start_ssh()
+        first, *others = cluster.hosts
+        folder = first.path(f"{HOME}/run")
+        first.path(f"{HOME}/hosts").write_text("host0\nhost1\nhost2\n")
+        start(f"cp -r {tmp_path}/data .\n{copy}\n{launch}").finish()
+        saved = 0
+        for i in range(kills):
+            job, victim = start(f"{train} {small}"), rng.choice(cluster.hosts)
+            step = max([4, *(x["step"] for x in read_records(folder))]) + rng.randint(1, 4)
+            _kill(job, victim, folder, step, in_save=i % 2 == 0, delay=rng.uniform(0, 0.1))
+            until(lambda: not any(any(_trainers(host)) for host in cluster.hosts))
+            assert not saved or f"from the checkpoint of step {saved}" in job.output()
+            assert saved <= (saved := max(stored.steps(folder)))
+            print(f"killed {victim.name}, leaving {sorted(os.listdir(folder / 'checkpoints'))}")
+        shutil.rmtree(others[0].path(f"{HOME}/run"))  # This host is replaced.
+        assert f"from the checkpoint of step {saved}" in start(f"{train} {small}").finish()
+        assert [os.listdir(x.path(f"{HOME}/run")) for x in others] == [["first_host.txt"]] * 2
+        start(f"{export}\ncp -r run model.safetensors {tmp_path}").finish()
+        start(f"{train} {small} --workdir={tmp_path}/shared").finish()
+        if kills > 1:
+            output = start(f"{check} {small} --sizes=1 --repeats=1 --steps=1 --slow=0").finish()
+            print(re.search("the hosts do not share run.*", output)[0])
+    assert any(tmp_path.glob("shared/checkpoints/*/state/ocdbt.process_2"))
+    assert arrays_in(tmp_path / "run") == arrays_in(tmp_path / "shared")
+    found, expected = (jaxdec.load_arrays(tmp_path / name) for name in ("run", "shared"))
+    assert found.history["train/loss_nodes"] == expected.history["train/loss_nodes"]
+    exported = safetensors.numpy.load_file(tmp_path / "model.safetensors")
+    for name, x in migration.named_leaves(expected.params).items():
+        np.testing.assert_allclose(exported[name], x, atol=1e-6)
