@@ -6,10 +6,12 @@ Launch the check with the same flags and in the same way as training, for exampl
 It runs every `ppermute` that the topology's gossip uses and an all-reduce, checks their results
 against NumPy, and times them. Then it times each link between two processes, and training steps
 with and without gossip, and compares a few steps with and without jaxdec's optimization passes. It
-writes nothing, and exits with 0 if the hosts are healthy, 1 if not, and 2 if the config cannot run.
+keeps no file, and exits with 0 if the hosts are healthy, 1 if not, and 2 if the config cannot run.
 
 If a node has several GPUs, it first tries a step on two CUDA streams, and gives up after
 config.watchdog_seconds.
+
+--workdir=DIR tests whether the hosts share that folder. If they do not, it times a save there.
 
 --compare also times the step with gossip and with all-reduce, each in bfloat16 and in few bits, and
 says which of them reaches a loss first.
@@ -35,10 +37,11 @@ from ml_collections import ConfigDict
 from rich.console import Console
 from rich.table import Table
 
+from jaxdec import storage
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import exchange
-from jaxdec.tools import check_steps, command, token_cost, verdict
+from jaxdec.tools import check_disks, check_steps, command, token_cost, verdict
 from jaxdec.tools.runtime import spmd
 from jaxdec.training import build as runs
 from jaxdec.training import device_memory
@@ -240,6 +243,7 @@ def check(
     steps: int,
     slow: float,
     compare: bool = False,
+    folder: storage.Path | None = None,
 ) -> int:
     """Tests `config` on this job's devices, prints the results, and returns the exit code.
 
@@ -250,6 +254,7 @@ def check(
       steps: The number of training steps to time.
       slow: The fraction of the median speed below which a link is reported as slow.
       compare: Whether to time other methods too, and name the best.
+      folder: The workdir of the planned run.
     """
     console = screen(quiet=jax.process_index() != 0)
     if not engine_table.row(config.engine).is_one_program:
@@ -269,6 +274,8 @@ def check(
         console.print("one device simulates all nodes, so there are no links to test")
     else:
         checks.problems += _check_links(run, sizes, repeats, slow, console)
+    if jax.process_count() > 1:
+        console.print(check_disks.describe(run, folder), soft_wrap=True)
     train_step = run.train_step()  # All parts use it, so that it is compiled once.
     if communication.streams_of(run.settings, run.placement.platform).are_separate:
         console.print("trying two streams; --config.disable_passes=second_stream uses one")
@@ -387,8 +394,15 @@ def main(_: Sequence[str]) -> None:
                 f"--sizes={','.join(given.sizes)} must list message sizes in KiB, such as 64,1024"
             )
         sizes = [1024 * int(size) for size in given.sizes]
+        folder = command.workdir() if command.WORKDIR.value else None
         code = check(
-            command.CONFIG.value, sizes, given.repeats, given.steps, given.slow, given.compare
+            command.CONFIG.value,
+            sizes,
+            given.repeats,
+            given.steps,
+            given.slow,
+            given.compare,
+            folder,
         )
     sys.exit(code)
 
