@@ -291,6 +291,27 @@ def meet(
         return [peer], _relay((local or host, answer["service"]), time.monotonic() + timeout)
 
 
+def meet_again(job: launchers.Job, timeout: float) -> dict[int, socket.socket]:
+    """Opens further connections like those of `meet`, at its port. Returns them by process."""
+    coordinator, deadline = str(job.coordinator), time.monotonic() + timeout
+    host, _, port = coordinator.rpartition(":")
+    with contextlib.ExitStack() as opened:
+        if job.process == 0:
+            count = job.processes or 1
+            peers = _accept_peers(coordinator, int(port), count, job.token, deadline, opened)
+            for peer in peers:
+                peer.send({})
+        else:
+            peers = [Peer(_reach(coordinator, host.strip("[]"), int(port), deadline, opened), "")]
+            hello = {"processes": job.processes, "process": job.process}
+            _join(coordinator, peers[0], hello, job.token, deadline + ANSWER)
+        opened.pop_all()
+    for peer in peers:
+        peer.wire.settimeout(None)
+        peer.wire.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return {i: peer.wire for i, peer in enumerate(peers, start=int(job.process == 0))}
+
+
 def _join(coordinator: str, peer: Peer, hello: Message, token: str, deadline: float) -> Message:
     """Authenticates with process 0, and returns its reply once all processes have connected.
 

@@ -1,6 +1,7 @@
 """Connects the processes of a run over jax.distributed, and coordinates their shutdown."""
 
 import contextlib
+import functools
 import itertools
 import json
 import os
@@ -15,7 +16,7 @@ from etils import epy
 from jax.experimental import multihost_utils
 
 from jaxdec.distributed import autotuning, gpus
-from jaxdec.distributed.control_sockets import GRACE, HANGS, Watch, end_process, meet
+from jaxdec.distributed.control_sockets import GRACE, HANGS, Watch, end_process, meet, meet_again
 from jaxdec.distributed.launchers import LOOPBACK, Job, find, loopback
 from jaxdec.distributed.watchdog import MainThread
 from jaxdec.errors import EXIT_CODES, HostsError, print_warning
@@ -40,6 +41,7 @@ FOREVER = 10**9  # Milliseconds. The control sockets end a wait for a lost proce
 
 
 _watch: Watch | None = None  # Global, like the state of jax.distributed.
+_meeting: tuple[Job, float] | None = None  # The connected job, and its timeout.
 _hostnames: list[str] = []  # Each process's hostname, once all are connected.
 _collectives = itertools.count()  # Numbers the collectives, which all processes call in order.
 
@@ -66,7 +68,7 @@ def connect(
     Raises:
       HostsError: The processes could not be connected.
     """
-    global _watch
+    global _watch, _meeting
     if job is None:
         yield
         return
@@ -78,6 +80,7 @@ def connect(
     peers, service = meet(
         job.coordinator, job.processes, job.process, timeout, job.token, job.service_port
     )
+    _meeting = job, timeout
     spans_hosts = any(peer.is_remote for peer in peers)
     main = MainThread(lambda: HANGS * (_watch.seconds if _watch else watchdog_seconds))
     _watch = Watch(peers, watchdog_seconds, main=main, leads=job.process == 0)
@@ -231,6 +234,23 @@ def barrier() -> None:
     """Waits until all processes have called this function."""
     gather("")
     on_process_0(lambda: None, HostsError)
+
+
+@functools.cache
+def wires() -> dict[int, socket.socket]:
+    """Returns connections for bulk data, by process: from process 0 to all others, and back.
+
+    JAX's coordination service is too slow for that. All processes must make the first call.
+    """
+    if _meeting is None:
+        raise HostsError(
+            "the hosts do not share the workdir, and jaxdec has not connected them; call "
+            "jaxdec.initialize() instead of jax.distributed.initialize(), or use a shared disk"
+        )
+    barrier()
+    connections = meet_again(*_meeting)
+    barrier()  # No data may follow a greeting that is still unread.
+    return connections
 
 
 def report_step(step: int) -> None:

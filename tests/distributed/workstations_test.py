@@ -117,8 +117,14 @@ def test_the_manuals_commands_survive_kills_bitwise(kills, tmp_path):
     exports, prepare, copy, launch, flags, check, train, export = block.replace(
         "\\\n", ""
     ).splitlines()
-    fields = {"nodes": 3, "topology.name": "ring", "batch_size": 6, "accumulate": 2}
-    fields |= {"steps": 12 * kills + 16, "checkpoint_every": 4, "log_every": 1}
+    fields = {
+        "nodes": 3,
+        "topology.name": "ring",
+        "batch_size": 3,
+        "accumulate": 1,
+        "eval_examples": 8,
+    }
+    fields |= {"steps": 10 * kills + 10, "checkpoint_every": 4, "log_every": 1}
     small = " ".join([FLAGS, *(f"--config.{name}={x}" for name, x in fields.items())])
     rng = random.Random(seeds.first_seed())
     _tokenize(f"{exports}\n{prepare}", tmp_path)

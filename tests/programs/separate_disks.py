@@ -19,7 +19,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.tools import check_disks
 from jaxdec.training.build import build
 from jaxdec.training.callbacks import KeepBest
-from jaxdec.training.checkpointing import first_host, migration, stored, transfer
+from jaxdec.training.checkpointing import first_host, migration, stored
 
 ROWS = np.random.default_rng(0).normal(size=(32, 8)).astype("f")
 
@@ -156,6 +156,6 @@ def filled():
 if __name__ == "__main__":
     jaxdec.initialize()
     shared = pathlib.Path(sys.argv[1])
-    first_host.PATIENCE_SECONDS, transfer.PART_BYTES = 0, 100
+    first_host.PATIENCE_SECONDS = 0
     for scenario in sys.argv[2:]:
         globals()[scenario]()

@@ -1,63 +1,64 @@
 """Moves arrays between the host memory of process 0 and the devices of all processes.
 
-They pass through JAX's coordination service, which needs no device memory and no further port.
+They travel over sockets, which need no device memory and no compilation.
 """
 
-import collections
-import itertools
-from collections.abc import Callable
+import contextlib
+import socket
+import time
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
 import numpy as np
-from etils import epy
 from flax import serialization
 
 from jaxdec.distributed import hosts
+from jaxdec.errors import PeerLostError
 from jaxdec.training.checkpointing import migration
 from jaxdec.training.checkpointing.stored_arrays import Index, place
 from jaxdec.training.placement import uncached_to_host
 
-with epy.lazy_imports():
-    import orbax.checkpoint as ocp
 
-PART_BYTES = 2**23  # The service copies each value several times.
-_parts: dict[tuple[int, int], itertools.count] = collections.defaultdict(itertools.count)
-
-
-def _next_key(sender: int, receiver: int) -> str:
-    return f"jaxdec/parts/{sender}/{receiver}/{next(_parts[sender, receiver])}"
+@contextlib.contextmanager
+def _wire(process: int) -> Iterator[socket.socket]:
+    try:
+        yield hosts.wires()[process]
+    except OSError as error:
+        time.sleep(2 * hosts.GRACE)  # The watchdog knows why a process has ended.
+        raise PeerLostError(f"lost process {process} ({error}); rerun to resume") from error
 
 
 def send(value: Any, *receivers: int) -> None:
-    """Sends numbers, NumPy arrays or dicts of them, without waiting for `receive`."""
-    client = ocp.multihost.get_jax_distributed_client()
+    """Sends numbers, strings, NumPy arrays or dicts of them, to or from process 0."""
     content = serialization.msgpack_serialize(value)
-    for receiver, start in itertools.product(receivers, range(0, len(content) + 1, PART_BYTES)):
-        key = _next_key(jax.process_index(), receiver)
-        client.key_value_set_bytes(key, content[start : start + PART_BYTES])
+    for receiver in receivers:
+        with _wire(receiver) as wire:
+            wire.sendall(len(content).to_bytes(8))
+            wire.sendall(content)
 
 
 def receive(sender: int) -> Any:
     """Returns the next value from a process."""
-    client = ocp.multihost.get_jax_distributed_client()
-    parts: list[bytes] = []
-    while not parts or len(parts[-1]) == PART_BYTES:
-        key = _next_key(sender, jax.process_index())
-        parts.append(client.blocking_key_value_get_bytes(key, hosts.FOREVER))
-        client.key_value_delete(key)
-    return serialization.msgpack_restore(b"".join(parts))
+    with _wire(sender) as wire:
+        return serialization.msgpack_restore(_read(wire, int.from_bytes(_read(wire, 8))))
+
+
+def _read(wire: socket.socket, size: int) -> Any:
+    rest = memoryview(content := bytearray(size))
+    while rest:
+        if not (count := wire.recv_into(rest)):
+            raise ConnectionError("it closed the connection")
+        rest = rest[count:]
+    return content
 
 
 def hand_out(value_for: Callable[[int], Any]) -> Any:
     """Returns `value_for(process)` on each process. Process 0 computes the values, in turn."""
     if jax.process_index() > 0:
-        value = receive(0)
-        send(None, 0)
-        return value
+        return receive(0)
     for process in range(1, jax.process_count()):
         send(value_for(process), process)
-        receive(process)  # The service would otherwise fill up behind a slow link.
     return value_for(0)
 
 

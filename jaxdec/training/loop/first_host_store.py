@@ -32,6 +32,7 @@ class FirstHostStore(Store):
         self._has_own_disk = has_own_disk
         first_host.check_has_newest(folder)
         self._with_frozen(folder)  # Raises before anything is written.
+        hosts.wires()
 
     def agreed(self, records: list[dict[str, Any]]) -> list[dict[str, Any]]:
         return hosts.on_process_0(lambda: records, CheckpointError)
