@@ -27,7 +27,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import stack_inspection
 from jaxdec.models import attention
 from jaxdec.peers.nats_session import NatsSession
-from jaxdec.training.checkpointing import stored_arrays, streaming
+from jaxdec.training.checkpointing import manager, stored_arrays, streaming
 from jaxdec.xla import cudnn, internals, passes
 from tests.gossip.stack_inspection_test import renamed
 
@@ -206,6 +206,13 @@ def test_a_large_peer_warns_if_orbax_copies_its_whole_state(monkeypatch):
     monkeypatch.delattr(ocp.type_handlers.NumpyHandler, "_open_and_write")
     with pytest.warns(RuntimeWarning, match="as much host memory as the state"):
         streaming.handler()
+
+
+def test_separate_disks_warn_if_orbax_hides_its_count_of_saves(monkeypatch):
+    manager.align_operations()
+    monkeypatch.delattr("orbax.checkpoint._src.futures.synchronization.OperationIdGenerator")
+    with pytest.warns(RuntimeWarning, match="a later save to a shared disk may hang"):
+        manager.align_operations()
 
 
 def test_local_steps_need_no_variable_of_optax(monkeypatch):

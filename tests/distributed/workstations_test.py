@@ -50,9 +50,10 @@ def test_the_job_file_gives_all_hosts_the_settings_but_no_token():
     assert {name: seen[name] for name in settings | own if name in seen} == settings
 
 
-@pytest.mark.weekly("other_layouts")
+@pytest.mark.weekly("other_layouts", "adapters")
 @pytest.mark.parametrize(
-    "names", ["frozen_parameters check allreduce_with_fsdp moved_folders", "other_layouts"]
+    "names",
+    ["frozen_parameters check allreduce_with_fsdp moved_folders", "other_layouts", "adapters"],
 )
 def test_separate_disks_give_the_results_of_a_shared_one(names, tmp_path):
     with Cluster(2, [tmp_path]) as cluster:

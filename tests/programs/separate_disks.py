@@ -20,6 +20,7 @@ from jaxdec.tools import check_disks
 from jaxdec.training.build import build
 from jaxdec.training.callbacks import KeepBest
 from jaxdec.training.checkpointing import first_host, migration, stored
+from tests import tiny_llama
 
 ROWS = np.random.default_rng(0).normal(size=(32, 8)).astype("f")
 
@@ -86,6 +87,12 @@ def other_layouts():
     resumes("errors", optimizer="allreduce", wire_dtype="int4")
     resumes("many", nodes=8, mesh={}, local_steps=2)
     resumes("pushed", optimizer="sgp")
+    results = []
+    for folder in ("elastic", shared / "elastic"):
+        fit(folder, stop=2, elastic=True)
+        results.append(fit(folder, elastic=True, mesh={}, restore_rule="nearest"))
+    assert len(results[0].summary["eval/loss_nodes"]) == 4
+    assert_same("elastic", *results)
 
 
 def moved_folders():
@@ -121,6 +128,16 @@ def moved_folders():
 def frozen_parameters():
     with pytest.raises(ConfigError, match="do not share frozen, which frozen parameters need"):
         fit("frozen", trainable=lambda path, _: "w" in path)
+
+
+def adapters():
+    on(0, tiny_llama.write, shared / "base")
+    model = jaxdec.models.from_pretrained(str(shared / "base"), lora_rank=2)
+    fields = dict(train=np.arange(32).reshape(8, 4), batch_size=4, nodes=4, steps=1)
+    for folder in ("lora", "lora", shared / "lora"):
+        jaxdec.fit(model, lambda model, x: model(x).var(), workdir=folder, **fields)
+    if jax.process_index() == 0:
+        assert arrays_in(pathlib.Path("lora")) == arrays_in(shared / "lora")
 
 
 def check():

@@ -36,8 +36,12 @@ def sees(folder: storage.Path) -> bool:
         try:
             folder.mkdir(parents=True, exist_ok=True)
             token.touch()
-        except OSError:  # A finished run may be read-only. Any other fails at its first write.
-            return "summary.json"
+        except OSError as error:
+            if _lists(folder, "summary.json"):  # A finished run may be read-only.
+                return "summary.json"
+            raise ConfigError(
+                f"--workdir={folder} cannot be used: {error}; choose another folder"
+            ) from error
         return token.name
 
     name, deadline = hosts.on_process_0(write, ConfigError), time.monotonic() + PATIENCE_SECONDS

@@ -110,3 +110,9 @@ def test_names_are_shown_as_they_are_typed(tmp_path, capsys):
     for name in ("run[red]a", "run[/b]", ":smile:"):
         train_and_evaluate(_config(steps=1), tmp_path / name)
         assert name in capsys.readouterr().out
+
+
+def test_a_host_that_has_sent_its_checkpoints_away_does_not_start_anew(tmp_path):
+    (tmp_path / "first_host.txt").write_text("big\n")
+    with pytest.raises(ConfigError, match="has sent some to big; copy the folder from there"):
+        workdir.create_or_resume(tmp_path, jaxdec.default_config())
