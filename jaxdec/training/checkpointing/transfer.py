@@ -78,7 +78,7 @@ def gather(x: jax.Array | np.ndarray) -> np.ndarray | None:
     """Returns a whole array on process 0. All processes must call this."""
     if isinstance(x, np.ndarray) or x.is_fully_addressable:
         return uncached_to_host(x)
-    indices = x.sharding.devices_indices_map(x.shape)
+    indices: Any = x.sharding.devices_indices_map(x.shape)
     holders: dict[str, jax.Device] = {}
     for device in sorted(indices, key=lambda each: (each.process_index, each.id)):
         holders.setdefault(str(indices[device]), device)
