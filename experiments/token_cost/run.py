@@ -123,7 +123,7 @@ SCALES = {
         5000,
         "algorithm.weight_decay",
         {ALL_REDUCE: (0.004, 0.03)},
-        [untuned(4, MOMENTUM), *(untuned(16, x) for x in OPTIONS)],
+        [untuned(16, MOMENTUM)],
         (0.6,),
         SEEDS[:1],
         config="built_in.py",

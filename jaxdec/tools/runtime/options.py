@@ -481,8 +481,8 @@ def options(
                 )
     if load.sync is not None:  # Peers give up that share of their time for fewer local steps.
         return ranked(found, TIE if load.peers is None else pacing.OVERHEAD)
-    # Each node sends every other node two slices, the second after the backward pass.
-    hops = once._replace(sent_at=(*once.sent_at, *[1.0] * len(once.sent_at)))
+    # Each node sends every other node two slices, both after the backward pass.
+    hops = once._replace(sent_at=(1.0, 1.0) * len(once.sent_at))
     direct = dataclasses.replace(complete, means=frozenset())
     found.append(all_reduce(ROUNDED_ALL_REDUCE, direct, "int4", 2 * load.rounded / nodes, hops))
     one_peer = variants.with_one_peer(config)
