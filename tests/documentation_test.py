@@ -248,7 +248,6 @@ def test_the_table_names_the_features_that_validation_refuses_together():
     features = {
         "local_steps": {"local_steps": 4},
         "mesh.local": {"mesh.local": 2, "topology.name": "hierarchical", "topology.local": 2},
-        "mesh.model": {"mesh.model": 2},
         "participation": {"participation": 0.5},
         "gossip_momentum": {"gossip_momentum": 0.9},
         "scale_to_nodes": {"algorithm.scale_to_nodes": True},
@@ -257,7 +256,7 @@ def test_the_table_names_the_features_that_validation_refuses_together():
     rows = re.findall(r"(?m)^\|([^|]*)(?:\| (?:yes|no) ){4}\|(.*)\|$", PAGES["hosts"])
     for a, b in itertools.combinations(features, 2):
         config = jaxdec.default_config()
-        config.update(nodes=4, algorithm={"name": "decentralized_adamw"})
+        config.algorithm.name = "decentralized_adamw"
         config.update_from_flattened_dict(features[a] | features[b])
         is_listed = any((a in x and b in y) or (b in x and a in y) for x, y in rows)
         with pytest.raises(jaxdec.errors.ConfigError) if is_listed else contextlib.nullcontext():

@@ -152,7 +152,7 @@ def test_an_mpi_job_keeps_its_milestones_and_its_data_when_it_shrinks(tmp_path):
 
 def test_processes_that_share_one_gpu_are_warned(monkeypatch, capsys):
     client = mock.Mock()
-    reports = [json.dumps([i, ["a", ["0"]], "127.0.0.1", True]) for i in range(2)]
+    reports = [json.dumps([i, ["a", ["0"]], "127.0.0.1", True, []]) for i in range(2)]
     client.key_value_dir_get.return_value = enumerate(reports)
     monkeypatch.setattr("orbax.checkpoint.multihost.get_jax_distributed_client", lambda: client)
     monkeypatch.setattr(hosts, "jax", mock.Mock(default_backend=lambda: "gpu"))

@@ -111,7 +111,7 @@ def _kill(job, host, folder, step, *, in_save, delay):
 
 
 @pytest.mark.weekly("10")
-@pytest.mark.parametrize("kills", [1, pytest.param(10, marks=pytest.mark.timeout(1800))])
+@pytest.mark.parametrize("kills", [1, 10])
 def test_the_manuals_commands_survive_kills_bitwise(kills, tmp_path):
     page = (ROOT / "docs/cluster.md").read_text()
     block = re.search(r"## Workstations.*?```bash\n(.*?)```", page, re.DOTALL)[1]
