@@ -118,7 +118,8 @@ def test_all_reduce_is_recommended_if_tokens_use_up_the_gain(cost, pays, monkeyp
     assert baseline.nic_bytes == pytest.approx(1.5 * BYTES / 2)
     # The all-reduce takes 0.225 s, and starts 0.15 s before the end of the gradient.
     assert baseline.seconds == pytest.approx(0.375)
-    assert found[0].name == ("one_peer_exponential" if pays else options.ROUNDED_ALL_REDUCE)
+    # In int4, 0.357 s × 1.04 times the tokens is a tie, which the exact all-reduce wins.
+    assert found[0].name == ("one_peer_exponential" if pays else options.ALL_REDUCE)
     text = report.reasons(profile, 4, found)
     assert "300 ms of computation per step (from the profile)" in text
     assert ("use all-reduce" in text) != pays
