@@ -139,6 +139,9 @@ def test_the_manuals_commands_survive_kills_bitwise(kills, tmp_path):
         folder = first.path(f"{HOME}/run")
         first.path(f"{HOME}/hosts").write_text("host0\nhost1\nhost2\n")
         start(f"cp -r {tmp_path}/data .\n{copy}\n{launch}").finish()
+        if kills > 1:
+            output = start(f"{check} {small} --sizes=1 --repeats=1 --steps=1 --slow=0").finish()
+            print(re.search("the hosts do not share run.*", output)[0])
         saved = 0
         for i in range(kills):
             job, victim = start(f"{train} {small}"), rng.choice(cluster.hosts)
@@ -153,9 +156,6 @@ def test_the_manuals_commands_survive_kills_bitwise(kills, tmp_path):
         assert [os.listdir(x.path(f"{HOME}/run")) for x in others] == [["first_host.txt"]] * 2
         start(f"{export}\ncp -r run model.safetensors {tmp_path}").finish()
         start(f"{train} {small} --workdir={tmp_path}/shared").finish()
-        if kills > 1:
-            output = start(f"{check} {small} --sizes=1 --repeats=1 --steps=1 --slow=0").finish()
-            print(re.search("the hosts do not share run.*", output)[0])
     assert any(tmp_path.glob("shared/checkpoints/*/state/ocdbt.process_2"))
     assert arrays_in(tmp_path / "run") == arrays_in(tmp_path / "shared")
     found, expected = (jaxdec.load_arrays(tmp_path / name) for name in ("run", "shared"))
