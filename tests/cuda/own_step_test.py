@@ -114,10 +114,13 @@ def test_gossip_has_its_own_stream_unless_that_is_disabled(topology, disable_pas
     target = targets.find("cuda:a100:4x2")
     mesh = jax.sharding.Mesh(np.reshape(target.devices, (4, 2)), ("node", "data"))
     nodes = jaxdec.Nodes(mesh, jaxdec.topology.NAMES[topology](4))
-    step = nodes.jit(
-        lambda w, x: w - jax.grad(loss)([w], x)[0], lambda w: w, disable_passes=disable_passes
-    )
-    weights = nodes.stack(abstract(mesh, (WIDTH, WIDTH), "data"))
+
+    def train_step(w, x):
+        return optax.tree.sub(w, jax.grad(loss)(w, x))
+
+    step = nodes.jit(train_step, lambda w: w, disable_passes=disable_passes)
+    # With one layer, a node's collectives have nothing to overlap, and get no stream.
+    weights = nodes.stack([abstract(mesh, (WIDTH, WIDTH), "data")] * 2)
     batch = abstract(mesh, (2**16, WIDTH), ("node", "data"))
     transfers = analyze(step.lower(weights, batch, phase=0), mesh, target).schedule.transfers
     between = {x.stream for x in transfers if x.is_gossip}
