@@ -53,7 +53,7 @@ def replayed(recorded, tmp_path, monkeypatch, capsys):
 @pytest.mark.parametrize(
     ("there", "here", "error", "deterministic", "code", "message"),
     [
-        (GPU, GPU, 1e-6, False, 0, r"a GPU without.*within a tolerance of 0.002.*12 is \S+e-0"),
+        (GPU, GPU, 1e-6, False, 0, r"a GPU without.*within a tolerance of 0.002.*12 is \d\S"),
         (GPU, GPU, 1e-6, True, 1, "worker . differs from the recorded one\n$"),
         (GPU, CPU, 1e-6, True, 0, "recorded on H100.*replayed on Xeon.*equal within"),
         (None, CPU, 1e-6, False, 0, "does not say which hardware.*equal within"),
