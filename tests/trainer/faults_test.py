@@ -1,5 +1,6 @@
 """SIGTERM stops a run at any moment, and a full disk stops it at the write that failed."""
 
+import contextlib
 import errno
 import itertools
 import os
@@ -106,9 +107,10 @@ def test_a_full_disk_is_reported_at_its_step_and_the_run_resumes(name, tmp_path)
     def fill(progress):
         """Makes every further write to the file fail."""
         for link in pathlib.Path("/proc/self/fd").iterdir() if progress.step == 6 else ():
-            if os.path.realpath(link).startswith(str(tmp_path / name)):
-                with open("/dev/full", "wb") as full:
-                    os.dup2(full.fileno(), int(link.name))
+            with contextlib.suppress(FileNotFoundError):  # A background save closes its files.
+                if os.readlink(link).startswith(str(tmp_path / name)):
+                    with open("/dev/full", "wb") as full:
+                        os.dup2(full.fileno(), int(link.name))
 
     fields = dict(steps=10, log_every=1, checkpoint_every=4, workdir=tmp_path)
     with pytest.raises(CheckpointError, match=rf"^writing \S+/{name}\S* at step 7 .*No space.*$"):
