@@ -160,6 +160,9 @@ class Checkpoints:
             options.multiprocessing_options = ocp.options.MultiprocessingOptions(
                 active_processes={0}
             )
+            options.create = False  # Older versions of Orbax need all processes for that.
+            with as_checkpoint_error(self._writing):
+                self._folder.mkdir(parents=True, exist_ok=True)
         handler = streaming.handler if self._streams else ocp.StandardCheckpointHandler
         arrays = handler(multiprocessing_options=options.multiprocessing_options)
         handlers = {"state": arrays, "log": ocp.JsonCheckpointHandler()}
