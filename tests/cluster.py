@@ -1,7 +1,8 @@
 """Emulated hosts, made of Linux namespaces, on a network with no route out.
 
 Each host has its own boot id, hostname, network, home, temporary folder and shared memory. All see
-the project and Python, and the folders that a test shares. Their processes end with the cluster.
+the project and Python, and the folders that a test shares. Their processes end with the cluster,
+or are killed after 30 minutes.
 """
 
 import functools
@@ -61,7 +62,7 @@ class Process(subprocess.Popen):
             self.wait(runs.HANGS)
         except subprocess.TimeoutExpired:
             pytest.fail(f"{self.args} hangs:\n{self.output()}")
-        assert self.returncode == code, self.output()
+        assert self.returncode == code, f"exit code {self.returncode}:\n{self.output()}"
         return self.output()
 
 

@@ -50,6 +50,7 @@ def test_the_job_file_gives_all_hosts_the_settings_but_no_token():
     assert {name: seen[name] for name in settings | own if name in seen} == settings
 
 
+@pytest.mark.oldest
 @pytest.mark.weekly("other_layouts", "adapters")
 @pytest.mark.parametrize(
     "names",
@@ -110,9 +111,9 @@ def _kill(job, host, folder, step, *, in_save, delay):
     assert job.wait(runs.HANGS) != 0, job.output()
 
 
-@pytest.mark.weekly("10")
-@pytest.mark.parametrize("kills", [1, 10])
-def test_the_manuals_commands_survive_kills_bitwise(kills, tmp_path):
+@pytest.mark.weekly("2-*")
+@pytest.mark.parametrize(("kills", "trial"), [(1, 0), *((2, trial) for trial in range(5))])
+def test_the_manuals_commands_survive_kills_bitwise(kills, trial, tmp_path):
     page = (ROOT / "docs/cluster.md").read_text()
     block = re.search(r"## Workstations.*?```bash\n(.*?)```", page, re.DOTALL)[1]
     exports, prepare, copy, launch, flags, check, train, export = block.replace(
@@ -127,7 +128,7 @@ def test_the_manuals_commands_survive_kills_bitwise(kills, tmp_path):
     }
     fields |= {"steps": 10 * kills + 10, "checkpoint_every": 4, "log_every": 1}
     small = " ".join([FLAGS, *(f"--config.{name}={x}" for name, x in fields.items())])
-    rng = random.Random(seeds.first_seed())
+    rng = random.Random(seeds.first_seed() + trial)
     _tokenize(f"{exports}\n{prepare}", tmp_path)
 
     def start(command):
@@ -139,9 +140,6 @@ def test_the_manuals_commands_survive_kills_bitwise(kills, tmp_path):
         folder = first.path(f"{HOME}/run")
         first.path(f"{HOME}/hosts").write_text("host0\nhost1\nhost2\n")
         start(f"cp -r {tmp_path}/data .\n{copy}\n{launch}").finish()
-        if kills > 1:
-            output = start(f"{check} {small} --sizes=1 --repeats=1 --steps=1 --slow=0").finish()
-            print(re.search("the hosts do not share run.*", output)[0])
         saved = 0
         for i in range(kills):
             job, victim = start(f"{train} {small}"), rng.choice(cluster.hosts)
@@ -154,6 +152,9 @@ def test_the_manuals_commands_survive_kills_bitwise(kills, tmp_path):
         shutil.rmtree(others[0].path(f"{HOME}/run"))  # This host is replaced.
         assert f"from the checkpoint of step {saved}" in start(f"{train} {small}").finish()
         assert [os.listdir(x.path(f"{HOME}/run")) for x in others] == [["first_host.txt"]] * 2
+        if kills > 1:  # Its trial save must leave the run as it is.
+            output = start(f"{check} {small} --sizes=1 --repeats=1 --steps=1 --slow=0").finish()
+            print(re.search("the hosts do not share run.*", output)[0])
         start(f"{export}\ncp -r run model.safetensors {tmp_path}").finish()
         start(f"{train} {small} --workdir={tmp_path}/shared").finish()
     assert any(tmp_path.glob("shared/checkpoints/*/state/ocdbt.process_2"))
