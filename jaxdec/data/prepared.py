@@ -20,6 +20,10 @@ _REMEDIES = {
 }
 
 
+class OtherSourceError(DataError):
+    """A dataset has already been prepared from other data than the given source."""
+
+
 class Split(NamedTuple):
     """A summary of one dataset split on disk, as the command `jaxdec data` prints it."""
 

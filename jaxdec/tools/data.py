@@ -7,9 +7,11 @@ Lines and Parquet files for the dataset "tokens".
 """
 
 import argparse
+import contextlib
 import pathlib
 import signal
 import sys
+from collections.abc import Iterator
 from typing import Protocol
 
 from rich.filesize import decimal
@@ -46,6 +48,18 @@ PREPARABLE: dict[str, Preparable] = {
 _READ_IN_PLACE = {each.NAME: each.NEEDS for each in (conversations, token_files)}
 
 
+@contextlib.contextmanager
+def _source_is_optional(is_prepared: bool) -> Iterator[None]:
+    """Only warns if the source of prepared data is gone, since job scripts repeat the command."""
+    try:
+        yield
+    except (DataError, OSError) as error:
+        if not is_prepared or isinstance(error, prepared.OtherSourceError):
+            raise
+        reason = str(error).partition("; ")[0]
+        errors.print_warning(f"{reason}; the data that was prepared earlier is kept")
+
+
 def prepare(name: str, data_dir: pathlib.Path, source: pathlib.Path | None) -> Table:
     """Prepares a dataset if necessary, and returns a table of its splits."""
     if name == "digits":
@@ -56,12 +70,14 @@ def prepare(name: str, data_dir: pathlib.Path, source: pathlib.Path | None) -> T
         )
     if name not in PREPARABLE:
         raise DataError(f"{name!r} is unknown; {errors.suggestion(name, PREPARABLE)}")
-    if source is not None and not source.expanduser().exists():
-        raise DataError(f"--source={source} does not exist; check the path")
     module = PREPARABLE[name]
     storage.local_path(data_dir, "--data_dir")
-    if module.splits(data_dir) is None or source is not None:  # It compares an earlier result.
-        module.prepare(data_dir, source)
+    is_prepared = module.splits(data_dir) is not None
+    with _source_is_optional(is_prepared):
+        if source is not None and not source.expanduser().exists():
+            raise DataError(f"--source={source} does not exist; check the path")
+        if not is_prepared or source is not None:  # It compares an earlier result.
+            module.prepare(data_dir, source)
     table = Table(name, "contents", "size")
     for split in module.splits(data_dir) or ():
         table.add_row(split.name, split.holds, decimal(split.bytes))
@@ -85,11 +101,16 @@ def prepare_tokens(
     storage.local_path(folder, "--folder")
     path = token_files.location(data_dir, folder)
     try:
-        record = token_writer.prepare(source, tokenizer, path, column or "text")
+        record = token_files.read_record(path) if (path / "train.bin").is_file() else None
+        if record is not None:
+            record.check_sizes(path)
+        with _source_is_optional(record is not None and record.tokenizer == tokenizer):
+            record = token_writer.prepare(source, tokenizer, path, column or "text")
     except OSError as error:
         raise DataError(
             f"{path} cannot be written ({error}); free disk space, or choose another --data_dir"
         ) from error
+    assert record is not None
     table = Table(token_files.NAME, "contents", "size", caption=f"{record.vocabulary:,} token ids")
     for split in ("train", "test"):
         table.add_row(split, f"{record.tokens[split]:,} tokens", decimal(record.size(split)))

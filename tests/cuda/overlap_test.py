@@ -69,13 +69,15 @@ def test_gossip_overlaps_on_every_gpu(gpu):
     assert overlap(found.phases[0].schedule) >= 0.95
 
 
-def test_an_audit_counts_a_node_that_spans_hosts_and_gives_no_verdict():
+def test_an_audit_counts_a_node_that_spans_hosts_and_qualifies_its_verdict():
     config = jaxdec.default_config()
     config.update(nodes=2, mesh={"data": 2}, wire_dtype="bfloat16", model={"hidden": (256,)})
     with pytest.warns(UserWarning, match="spans hosts.*--config.nodes=4"):
         found = audit(config, targets.find("cuda:rtx4090:4x1").measured("1MB/s", None))
     assert found.per_step["step_s"] > found.run.model.bytes / 1e6
-    assert "No verdict" in to_json(found)["verdict"]
+    results = to_json(found)
+    assert results["plan"]["options"]
+    assert "A node spans hosts" in results["verdict"]
 
 
 def test_a_user_can_turn_the_scheduler_off():

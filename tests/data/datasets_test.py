@@ -511,6 +511,20 @@ def test_the_command_prepares_once_and_lists(sources, tmp_path, capsys):
     assert all(name in listing for name in data.NAMES)
 
 
+@pytest.mark.parametrize("is_emptied", [False, True])
+def test_prepared_data_outlives_its_source(is_emptied, sources, tmp_path, capsys):
+    prepare = ["prepare", "stdlib", f"--source={sources}", f"--data_dir={tmp_path / 'data'}"]
+    assert command.main(prepare) == 0
+    capsys.readouterr()
+    shutil.rmtree(sources)
+    if is_emptied:
+        sources.mkdir()
+    assert command.main(prepare) == 0
+    printed = capsys.readouterr()
+    assert "28 files" in printed.out
+    assert printed.err.endswith("; the data that was prepared earlier is kept\n")
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

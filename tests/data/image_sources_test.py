@@ -103,6 +103,8 @@ def test_only_other_images_are_refused_after_a_preparation(folders, archives, tm
     next(folders.glob("train/*/n*")).unlink()
     with pytest.raises(data.DataError, match="was prepared from other images"):
         command.prepare(imagenet.NAME, tmp_path, folders)
+    shutil.rmtree(folders / "train")
+    command.prepare(imagenet.NAME, tmp_path, folders)
     assert len(imagenet.load(tmp_path).train) == 12
 
 
@@ -254,7 +256,7 @@ def test_cifar10_is_what_its_archive_holds(version, tmp_path):
         command.prepare("cifar10", tmp_path, path)
     path.write_bytes(path.read_bytes()[:-4])
     with pytest.raises(data.DataError, match="not a complete archive"):
-        command.prepare("cifar10", tmp_path, path)
+        command.prepare("cifar10", tmp_path / "other", path)
 
 
 WITH_TENSORFLOW = """

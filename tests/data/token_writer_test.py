@@ -329,3 +329,15 @@ def test_the_study_shows_its_results():
     assert "memory" in tables
     for title, table in tables.items():
         assert f"<!-- table {title} -->\n{table}\n" in readme
+
+
+def test_tokens_outlive_their_source_unless_the_tokenizer_is_another(tmp_path):
+    (tmp_path / "a.jsonl").write_text(LINES)
+    first = prepare("*.jsonl")
+    (tmp_path / "a.jsonl").unlink()
+    again = prepare("*.jsonl")
+    assert again.returncode == 0
+    assert again.stdout in first.stdout
+    assert "prepared earlier is kept" in again.stderr
+    shutil.copy("bpe.json", "other.json")
+    assert prepare("*.jsonl", "--tokenizer=other.json").returncode == 2

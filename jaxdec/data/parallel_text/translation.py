@@ -129,7 +129,7 @@ def write(
         known = folder / "metadata.json"
         if known.is_file() and about.items() <= json.loads(known.read_text()).items():
             return folder
-        raise DataError(
+        raise prepared.OtherSourceError(
             f"{folder} was prepared from another source or vocabulary; remove it, or use another "
             "data_dir"
         )

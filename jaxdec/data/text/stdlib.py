@@ -144,7 +144,7 @@ def check_source(data_dir: pathlib.Path, source: pathlib.Path) -> None:
         return
     before = _metadata(data_dir)["source"]
     if pathlib.Path(before).expanduser().resolve() != source.expanduser().resolve():
-        raise DataError(
+        raise prepared.OtherSourceError(
             f"--source={source}: {data_dir / FOLDER} already holds the corpus of another source, "
             f"{before}; remove {data_dir / FOLDER}, or use another --data_dir"
         )

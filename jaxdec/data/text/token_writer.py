@@ -18,7 +18,7 @@ from typing import BinaryIO, NamedTuple
 import numpy as np
 
 from jaxdec import storage
-from jaxdec.data import huggingface, record_files
+from jaxdec.data import huggingface, prepared, record_files
 from jaxdec.data.chats.chat_tokenizer import ChatTokenizer
 from jaxdec.data.progress import Progress
 from jaxdec.data.text import corpus, token_files
@@ -243,7 +243,7 @@ def _finished(folder: pathlib.Path, digest: str) -> token_files.Record | None:
     if not any(path.exists() for path in paths) or (record and not paths[0].exists()):
         return None
     if record is None or record.digest != digest:
-        raise DataError(
+        raise prepared.OtherSourceError(
             f"{folder} already holds the tokens of another source or tokenizer; choose another "
             "--folder, or remove its token files"
         )

@@ -80,7 +80,7 @@ def check_source(folder: pathlib.Path, source: pathlib.Path, digest: Callable[[]
             "unknown source; to read it, use another --data_dir"
         )
     elif (folder / _SOURCE).read_text() != digest():
-        raise DataError(
+        raise prepared.OtherSourceError(
             f"--source={source}: {folder} was prepared from other images; remove that folder, or "
             "use another --data_dir"
         )

@@ -41,14 +41,13 @@ def to_json(audit: Audit) -> dict[str, Any]:
         "verdict": _assumptions(audit),
         "memory": None if audit.memory is None else audit.memory._asdict(),
     }
-    if audit.run is not None and spans_hosts(audit.run.config, audit.target):
+    if audit.run is None:
+        return results
+    plan = audited.plan(audit.run, audit.target, results)
+    results |= {"plan": plan, "verdict": f"{results['verdict']}\n{plan['verdict']}"}
+    if spans_hosts(audit.run.config, audit.target):
         sent = max(sum(x["host_bytes"] for x in each["collectives"]) for each in results["phases"])
-        results["verdict"] += (
-            f" With the transfers within a node, a host sends {sent / 1e6:.4g} MB.\n{SPANS_HOSTS}"
-        )
-    elif audit.run is not None:
-        plan = audited.plan(audit.run, audit.target, results)
-        results |= {"plan": plan, "verdict": f"{results['verdict']}\n{plan['verdict']}"}
+        results["verdict"] += f"\n{SPANS_HOSTS} In all, a host sends {sent / 1e6:.4g} MB per step."
     return results
 
 

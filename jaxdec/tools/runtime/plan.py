@@ -35,6 +35,7 @@ from jaxdec.tools.runtime.profile import ENGINES, Profile, load
 from jaxdec.topology import complete, text_files
 from jaxdec.training.build import build
 from jaxdec.training.configuration import factories, spanning, variants
+from jaxdec.training.configuration.settings import resolve_mesh
 from jaxdec.training.console import screen
 from jaxdec.training.reporting.throughput import model_flops
 from jaxdec.xla import flops
@@ -134,13 +135,14 @@ def main(_: Sequence[str]) -> None:
         if AUDIT.value is not None:
             changes = {"hidden": str(hidden(pathlib.Path(AUDIT.value)))} | changes
             audit = json.loads(text_files.read(pathlib.Path(AUDIT.value)))
-        profile = load(pathlib.Path(str(PROFILE.value)), changes)
+        config = command.CONFIG.value
+        per_node = resolve_mesh(config).devices_per_node
+        profile = load(pathlib.Path(str(PROFILE.value)), changes, per_node)
         if AUDIT.value is not None and "step" not in ENGINES[profile.engine]:
             raise ConfigError(
                 f"--audit={AUDIT.value} applies to engine='spmd', but the profile has "
                 f"{profile.engine!r}; remove --audit, or add --set engine=spmd"
             )
-        config = command.CONFIG.value
         nodes = numbers(NODES.value or [str(config.nodes)])
         sent = load_of(config, profile)
         if audit is not None:
@@ -150,14 +152,7 @@ def main(_: Sequence[str]) -> None:
         console.print(f"{profile.machine}: {profile.model.name}, engine {profile.engine}")
         hosts = math.ceil(config.nodes * sent.devices_per_node / profile.devices)
         if spans := spanning.problem(config, [profile.devices] * hosts):
-            if picture is not None:
-                raise ConfigError(f"--png={picture} cannot be drawn, because {spans}")
             warn(spans)
-            console.print(report.SPANS_HOSTS, soft_wrap=True)
-            if json_file is not None:
-                empty = {"profile": dataclasses.asdict(profile), "warnings": [spans], "plans": []}
-                json_file.write_text(json.dumps(empty, indent=1))
-            return
         network = sent.network(profile)
         plans = {}
         for n in nodes:
@@ -172,10 +167,12 @@ def main(_: Sequence[str]) -> None:
             console.print(f"note: fewer nodes need fewer tokens; try {layout}", soft_wrap=True)
         if note := report.hierarchy_note(config, sent, network.devices):
             console.print(f"note: {note}", soft_wrap=True)
-        for warning in report.warnings(profile, nodes):
+        warnings = report.warnings(profile, nodes) + ([report.SPANS_HOSTS] if spans else [])
+        for warning in warnings:
             console.print(f"note: {warning}", soft_wrap=True)
         if json_file is not None:
-            json_file.write_text(json.dumps(report.to_json(profile, plans), indent=1))
+            results = report.to_json(profile, plans) | {"warnings": warnings}
+            json_file.write_text(json.dumps(results, indent=1))
         if picture is not None:
             config = variants.with_gossip(variants.resized(config, nodes[-1]))
             overlap = sent.overlap(profile.engine)

@@ -99,7 +99,8 @@ class Profile:
       hidden: for "spmd", the fraction of the gradient time during which gossip communication runs
         in parallel. `jaxdec audit` reports it as `compute_in_flight_share`.
       inside: the link between the devices of a host; None if hosts have one device.
-      devices: the number of devices per host. The config says how many of them a node has.
+      devices: the number of devices per host. The config says how many of them a node has. If a
+        file omits this field, `jaxdec plan` takes each host to be one node.
       nics: the number of NICs per host.
       all_reduce: the all-reduce algorithm, one of `network.ALL_REDUCES`.
       calibration: the measurements that the profile was fitted to, if any.
@@ -153,13 +154,14 @@ _POSITIVE = {*_RATES, "bytes", "mean", "buckets", "devices", "nics", "permute", 
 _SHARES = {"permute", "all_reduce", "correlation", "forward", "hidden"}
 
 
-def load(path: pathlib.Path, changes: Mapping[str, str] | None = None) -> Profile:
+def load(path: pathlib.Path, changes: Mapping[str, str] | None = None, devices: int = 1) -> Profile:
     """Reads and validates a profile, which holds a cluster's compute times and link speeds.
 
     Args:
       path: the JSON file.
       changes: overrides by field name, such as "between.bandwidth" or "compute_std". The names
         "bandwidth" and "latency" refer to the link between hosts.
+      devices: the devices per host, if neither the file nor `changes` gives them.
 
     Raises:
       ConfigError: the file cannot be read, or a field is missing, unknown or out of range.
@@ -192,7 +194,7 @@ def load(path: pathlib.Path, changes: Mapping[str, str] | None = None) -> Profil
         block[field] = _parsed(value)
     profile = _read(Profile, {"compute": {}} | data, f"profile {path}: ")
     _check(profile, f"profile {path}: ")
-    return profile
+    return dataclasses.replace(profile, devices=devices) if "devices" not in data else profile
 
 
 def _set_device(data: dict[str, Any], device: object) -> None:

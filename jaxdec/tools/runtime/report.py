@@ -20,7 +20,10 @@ from jaxdec.tools.tables import titled
 from jaxdec.topology import Topology
 
 FAR = 2.0  # warn about extrapolating beyond the calibrated range by more than this factor
-SPANS_HOSTS = "No verdict, because the ranking of methods cannot count a node that spans hosts."
+SPANS_HOSTS = (
+    "The ranking leaves out the transfers within a node. A node spans hosts here, so every method "
+    "will be slower than predicted."
+)
 
 
 def table(nodes: int, devices: int, found: Sequence[Option]) -> Table:
