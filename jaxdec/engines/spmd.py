@@ -83,9 +83,11 @@ def train(
         if any(reporter.due):
             runner.load_ahead(reporter.step, count)  # The next call probably has as many steps.
             reporter.clock.wait_for(pending)
-        # Processes agree to stop only at logging steps, where they synchronize anyway.
+        # Processes agree to stop or save only at logging steps, where they synchronize anyway.
         asked, syncs = session.terminated.is_set(), reporter.due.logs or jax.process_count() == 1
         stops = run.processes.any(asked) if syncs else False
+        if syncs:
+            reporter.check_timer()
         hosts.report_step(reporter.step)
         if not (any(reporter.due) or stops):
             continue

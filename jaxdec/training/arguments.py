@@ -75,23 +75,23 @@ class Request:
 
         `like` is a run with the same code, whose traced functions can serve another seed.
         """
-        batch_size = self.config.batch_size  # Resizing an elastic run must not change its steps.
         config = consistency.with_saved_rounds(self.config, folder, processes)
-        config = elastic.fit_to_job(config, processes) if config.elastic else config
         task = former_splits.of_task(self.task, folder)
         if self.epochs is not None:
-            config.steps = steps_for(self.epochs, task.train, batch_size, config, processes)
+            # Resizing an elastic run must not change its steps, so they count the given batches.
+            fitted = elastic.resized(config, processes)
+            config.steps = steps_for(self.epochs, task.train, config.batch_size, fitted, processes)
         make = functools.partial(
             build,
-            config,
-            task,
-            self.own,
+            task=task,
+            optimizer=self.own,
             outer=self.outer,
             graphs=self.graphs,
             processes=processes,
             like=like,
         )
-        return consistency.built(config, make, processes)
+        for_job = functools.partial(elastic.build_for_job, config, processes, make)
+        return consistency.built(elastic.resized(config, processes), for_job, processes)
 
 
 def parse(

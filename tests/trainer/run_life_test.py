@@ -329,6 +329,7 @@ def _draw_life(rng, model):
         steps, after, shift = rng.randint(5, 12), rng.randint(1, 10), rng.choice([0.0, -1.0, 1.0])
         options["eval_nodes"] = (None, False, True)[after % 3]
         options["log_every"] = after
+        options["checkpoint_minutes"] = (None, 1e6)[after % 2]  # The reference has no clock.
         options["keep_every"] = (None, setting.checkpoint_every)[steps % 2]
         # A node's batches are all alike, so skipping some changes nothing.
         options["skip_batches"] = calls[0].options["skip_batches"] if calls else SKIPS[after % 2]

@@ -5,6 +5,7 @@ its training state in host memory, so that all can roll back to the same recent 
 """
 
 import dataclasses
+import functools
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
@@ -99,8 +100,10 @@ def for_survivors(run: Run, snapshots: Snapshots) -> Run:
         user_data = run.dataset.shared_among(snapshots.survivors, run.settings.nodes)
     assert isinstance(run.processes, MpiProcesses)
     processes = MpiProcesses(run.processes.world)
-    config = elastic.fit_to_job(run.config, processes)
-    return run.rebuild(config, user_data=user_data, processes=processes)
+    rebuild = functools.partial(run.rebuild, user_data=user_data, processes=processes)
+    if not run.has_random_access:  # Iterators keep the batch size that the run began with.
+        return rebuild(elastic.fit_to_job(run.config, processes))
+    return elastic.build_for_job(run.config, processes, rebuild)
 
 
 def train_with_survivors(world: World, train: Callable[[Snapshots], T]) -> T:

@@ -24,6 +24,7 @@ DIVERGED = "diverged.txt"  # It tells a sweep that the run's job need not be sub
 FIRST_HOST = "first_host.txt"  # Without a shared disk, the other hosts note who has the run.
 
 # These fields may change when a run resumes, because they change what it learns only by rounding.
+# The exception is `accumulate`, which also changes random draws and batch statistics.
 _SCORING = ("eval_examples", "recalibrate_batches")  # These are fixed once the run has finished.
 _RECORDED = (
     *_SCORING,
@@ -31,7 +32,7 @@ _RECORDED = (
     *("watchdog_seconds", "profile_steps", "wandb", "max_executables", "allow_unstable"),
     *("lift", "vmapped", "mesh.node", "mesh.data", "mesh.model", "model_parallel"),
     *("compiler_options", "wire_compression", "model.remat", "model.flash_attention"),
-    *("restore_rule", "data.data_dir"),
+    *("restore_rule", "data.data_dir", "checkpoint_minutes", "accumulate"),
 )
 _MAY_CHANGE = frozenset(_RECORDED) | {
     *("elastic", "check_workdir", "eval_batch", "eval_nodes", "disable_passes", "deterministic"),
@@ -100,7 +101,8 @@ def _as_unusable(workdir: storage.Path) -> Iterator[None]:
 
 def _check_same_run(workdir: storage.Path, config: ConfigDict) -> None:
     theirs, ours = read_config(workdir, f"--workdir={workdir}"), serialization.fields_of(config)
-    if ours["elastic"] and ours["nodes"] != theirs["nodes"]:
+    # An elastic run rounds its batch size to a multiple of both.
+    if ours["elastic"] and any(ours[name] != theirs[name] for name in ("nodes", "accumulate")):
         theirs |= _size_fields(theirs, config)
     ignored = _MAY_CHANGE if read_summary(workdir) is None else _MAY_CHANGE - set(_SCORING)
     if found := differences(_compared(theirs, ignored), _compared(ours, ignored)):
@@ -139,7 +141,7 @@ def record_size(workdir: storage.Path, config: ConfigDict) -> None:
     for name, value in changes.items():
         group, _, field = name.rpartition(".")
         (stored[group] if group else stored)[field] = value
-    if stored["nodes"] != config.nodes:
+    if (stored["nodes"], stored["batch_size"]) != (config.nodes, config.batch_size):
         write_json(workdir / "config.json", stored | _size_fields(stored, config))
     elif changes:
         write_json(workdir / "config.json", stored)

@@ -507,6 +507,11 @@ FIELDS: dict[str, tuple[object, str]] = {
         500,
         "Steps between checkpoints. One is also saved at the end and on SIGTERM.",
     ),
+    "checkpoint_minutes": (
+        float,
+        "With the default engine, a checkpoint is also saved this many minutes after the previous "
+        "one. A job of several processes saves it at the next logging step.",
+    ),
     "keep_every": (
         int,
         "Steps between milestones, which are checkpoints that are never deleted. Of the other "
@@ -535,7 +540,9 @@ FIELDS: dict[str, tuple[object, str]] = {
     "elastic": (
         False,
         "Take the number of nodes from the job's devices or MPI processes. A workdir with a "
-        "different number resumes according to restore_rule.",
+        "different number resumes according to restore_rule. With fewer nodes than the config's, "
+        "accumulate is raised so that microbatches do not grow, unless the model has batch "
+        "statistics.",
     ),
     "profile_steps": (0, "Number of steps to trace with jax.profiler after compilation."),
     "watchdog_seconds": (

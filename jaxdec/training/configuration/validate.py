@@ -52,6 +52,7 @@ _RANGES: dict[str, _Range] = {
     **dict.fromkeys(("log_every", "eval_every", "checkpoint_every"), _POSITIVE),
     **dict.fromkeys(("seed", "recalibrate_batches", "profile_steps"), _NOT_NEGATIVE),
     "eval_batch": (lambda x: x >= 1, "at least 1, or None"),
+    "checkpoint_minutes": (lambda x: 0 < x < math.inf, "above 0 and finite, or None"),
     "keep_every": (lambda x: x >= 1, "at least 1, or None"),
     "skip_batches": (
         lambda x: _is_range(x) or all(map(_is_range, x)),
@@ -74,6 +75,7 @@ _OPTIONAL = (
     "eval_batch",
     "eval_examples",
     "data.workers",
+    "checkpoint_minutes",
     "keep_every",
     "skip_batches",
     "gossip_momentum",

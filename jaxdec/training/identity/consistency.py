@@ -160,11 +160,14 @@ def build_alike(
       ConfigError: The config is invalid on some process, or differs between processes.
     """
     config = corrected_recipes.as_started(config, folder, processes)
-    config = elastic.fit_to_job(with_saved_rounds(config, folder, processes), processes)
-    make = functools.partial(build, processes=processes, like=like)
-    return built(
-        config, lambda: make(former_splits.of_config(pinned(config, folder), folder)), processes
-    )
+    config = with_saved_rounds(config, folder, processes)
+
+    def make(fitted: ConfigDict, **options: Any) -> Run:
+        fitted = former_splits.of_config(pinned(fitted, folder), folder)
+        return build(fitted, processes=processes, like=like, **options)
+
+    for_job = functools.partial(elastic.build_for_job, config, processes, make)
+    return built(elastic.resized(config, processes), for_job, processes)
 
 
 def compare(everyone: Sequence[dict[str, Any]]) -> None:

@@ -1,6 +1,7 @@
 """Logs, evaluates and checkpoints a run at the configured intervals, for any engine."""
 
 import functools
+import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -107,6 +108,7 @@ class Reporter:
         self._sends_like = sends_like or run
         self.is_stopped = False
         self.step = self.saved = int(session.state.step)
+        self._saved_at = time.monotonic()
         self.due = Due(False, False, False)
         self.clock = BatchClock(run.first_steps, WorkCounter(run))
         self.window = Window(run.placement, session.window)
@@ -123,6 +125,15 @@ class Reporter:
         self.clock.step(steps)
         self._session.log.advance(steps)
         self._session.trace.step(self.step)
+
+    def check_timer(self) -> None:
+        """Makes a checkpoint due if the last one is `checkpoint_minutes` old on any process.
+
+        All processes must call this together.
+        """
+        minutes = self._run.config.checkpoint_minutes
+        if minutes and self._run.processes.any(time.monotonic() - self._saved_at >= 60 * minutes):
+            self.due = self.due._replace(saves=True)
 
     def record(self, waited: float | None = None, state: Callable[[], Any] | None = None) -> None:
         """Checks the buffered training metrics, and logs them if logging is due.
@@ -250,4 +261,4 @@ class Reporter:
     def _write(self, step: int, state: TrainState, window: Entries) -> None:
         self._session.log.flush()
         self._session.checkpoints.save(step, state, window, self._run.model.dtypes)
-        self.saved = step
+        self.saved, self._saved_at = step, time.monotonic()
