@@ -21,13 +21,15 @@ from jax.typing import DTypeLike
 from jaxdec import stacking, step_arguments
 from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
-from jaxdec.errors import warn
-from jaxdec.gossip import beside, drift, stacked, wire
-from jaxdec.gossip.buffers import warn_of_stale_references
+from jaxdec.errors import print_warning, warn
+from jaxdec.gossip import drift, stacked, wire
+from jaxdec.gossip.beside import StackedMixer
+from jaxdec.gossip.buffers import Buffers, warn_of_stale_references
 from jaxdec.nodes import mean, xla_options
 from jaxdec.topology import Topology
 from jaxdec.topology.core import most_exchanges
 from jaxdec.xla import (
+    cache,
     cudnn,
     in_place,
     internals,
@@ -44,6 +46,9 @@ _NODE = ("node",)
 
 class Nodes:
     """Decentralizes a trainer, which keeps its step, model, shardings and checkpoints.
+
+    In a job of several processes on GPUs or CPUs, this turns JAX's compilation cache off, because
+    the cache can make a restart hang.
 
     Args:
       mesh: The trainer's mesh, with a further axis "node". Axes may be automatic or explicit.
@@ -81,6 +86,11 @@ class Nodes:
             )
         if topology.column_stochastic:
             stacked.refuse(f"sgp, which the column-stochastic {topology.name} needs")
+        if (folder := cache.disable_if_unsafe()) and jax.process_index() == 0:
+            print_warning(
+                f"the compilation cache in {folder} is turned off, because it can make a job of "
+                "several processes hang when it restarts"
+            )
         cudnn.register_rules()
         self.mesh = mesh
         self.n = topology.n
@@ -135,6 +145,7 @@ class Nodes:
           A function `step(state, *args, phase, **kwargs)`, which donates the stacked state and
           stacks all outputs. `phase` is the number of earlier updates, or None for a step that
           sends nothing. The first call checks the arguments and the traffic between nodes.
+          Call it from Python, because it cannot run under an outer `jit` or `scan`.
           With `params` in "int2" or "int4", or with momentum, the step keeps `step.buffers`. Save
           and assign them for an exact resume, and call `step.reset()` after loading other weights.
 
@@ -196,13 +207,13 @@ class Step:
         gossip_momentum: float | None = None,
     ):
         self.nodes = nodes
-        self.buffers: beside.Buffers | None = None
+        self.buffers: Buffers | None = None
         self.sent: list[jax.ShapeDtypeStruct] = []
         self.kind: stacked.Kind = "plain"
         self._train_step = in_place.reporting(train_step, None, ())  # It warns of lost changes.
         self._params = params
-        self._mixing = None if params is None else beside.Mixing(nodes.gossip, gossip_momentum)
-        self._has_buffers = self._mixing is not None and self._mixing.has_buffers
+        self._mixer = None if params is None else StackedMixer(nodes.gossip, gossip_momentum)
+        self._has_buffers = self._mixer is not None and self._mixer.has_buffers
         self._gossiped: list[int] = []  # The arrays of the state that the optimizer sends.
         self._axes = functools.partial(step_arguments.prefix, batch_axes, train_step)
         self._programs: dict[Any, Any] = {}
@@ -216,11 +227,10 @@ class Step:
         self._traced = chosen.apply(self._all_nodes)
 
     def __call__(self, state: PyTree, *args: Any, phase: int | None, **kwargs: Any) -> Any:
-        if self._has_buffers and internals.is_tracing():
+        if (self._has_buffers or self.options) and internals.is_tracing():
             raise ValueError(
-                "a step with params= in int2, int4 or with gossip_momentum cannot keep its buffers "
-                "under jit or scan; call it from Python, or replace params= by "
-                "tx = jaxdec.algorithms.decentralize(tx, nodes.gossip)"
+                "a step from nodes.jit cannot run under jit or scan; call it from Python, and move "
+                "the computation around it into train_step"
             )
         if self.buffers is None:
             self.reset(state)
@@ -254,10 +264,9 @@ class Step:
         self.buffers = None
         if state is not None and self._has_buffers:
             state = _stacked_arrays("state", state, self.nodes.n)
-            self.buffers = self._abstract_buffers(state)
-            if not any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(state)):
-                shardings = jax.tree.map(lambda x: x.sharding, self.buffers)
-                self.buffers = jax.jit(self._first_buffers, out_shardings=shardings)(state)
+            start = self._start(state)
+            is_abstract = any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(state))
+            self.buffers = start.eval_shape(state) if is_abstract else start(state)
 
     def lower(
         self, state: PyTree, *args: Any, phase: int | None, **kwargs: Any
@@ -277,11 +286,9 @@ class Step:
         variant = round_, structure, tuple(getattr(x, "sharding", None) for x in leaves)
         buffers = None
         if self._has_buffers and phase is not None:
-            buffers = self.buffers or self._abstract_buffers(state)
+            buffers = self.buffers or self._start(state).eval_shape(state)
         if variant not in self._programs:
-            of_buffers = buffers and jax.tree.map(
-                lambda x: x.sharding, self._abstract_buffers(state)
-            )
+            of_buffers = buffers and self._buffer_shardings(state)
             shardings = [_sharding(x, nodes.mesh, "node") for x in leaves]
             self._programs[variant] = jax.jit(
                 functools.partial(self._traced, round_, [x.spec for x in shardings]),
@@ -292,32 +299,33 @@ class Step:
         seed = np.uint32(phase or 0) if nodes.gossip.format(jnp.float32).draws else None
         return self._programs[variant], (state, buffers, static_leaves.hide(args), seed)
 
-    def _first_buffers(self, state: PyTree) -> beside.Buffers:
-        assert self._mixing is not None
-        arrays = jax.tree.leaves(state)
-        return self._mixing.first([_on_device(arrays[i]) for i in self._places(state)])
+    def _start(self, state: PyTree) -> Any:
+        """Returns the program that makes the first buffers from a state like this one."""
+        return jax.jit(self._first_buffers, out_shardings=self._buffer_shardings(state))
 
-    def _abstract_buffers(self, state: PyTree) -> beside.Buffers:
-        """Returns the shapes of the buffers, with the shardings of their parameters."""
+    def _first_buffers(self, state: PyTree) -> Buffers:
+        assert self._mixer is not None
+        arrays = jax.tree.leaves(state)
+        return self._mixer.init([_on_device(arrays[i]) for i in self._places(state)])
+
+    def _buffer_shardings(self, state: PyTree) -> Buffers:
+        """Returns the sharding of each buffer, which is that of its parameter."""
         arrays, places = jax.tree.leaves(state), list[int]()
         jax.eval_shape(lambda traced: places.extend(self._places(traced)), state)
         mesh = self.nodes.mesh
         specs = itertools.cycle(_sharding(arrays[i], mesh, "node").spec for i in places)
-
-        def placed(x: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
-            return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(mesh, next(specs)))
-
-        return jax.tree.map(placed, jax.eval_shape(self._first_buffers, state))
+        shapes = jax.eval_shape(self._first_buffers, state)
+        return jax.tree.map(lambda _: NamedSharding(mesh, next(specs)), shapes)
 
     def _all_nodes(
         self,
         phase: int | None,
         specs: list[PartitionSpec],
         state: PyTree,
-        buffers: beside.Buffers | None,
+        buffers: Buffers | None,
         args: Any,
         seed: Any,
-    ) -> tuple[PyTree, beside.Buffers | None, Any]:
+    ) -> tuple[PyTree, Buffers | None, Any]:
         old, structure = jax.tree.flatten(state)
         key = None if seed is None else jax.random.key(seed)
         round_ = stacked.Round(phase, key, [(x.shape, s) for x, s in zip(old, specs, strict=True)])
@@ -333,10 +341,12 @@ class Step:
             sent = [_on_device(old[i]) for i in places]
             updated = [_on_device(new[i]) for i in places]
             round_ = stacked.Round(phase, key, [round_.layout[i] for i in places])
-            assert self._mixing is not None
-            mixed, buffers = self._mixing.mix(round_, sent, updated, buffers)
-            for i, x in zip(places, mixed, strict=True):
-                new[i] = x
+            assert self._mixer is not None
+            with stacked.current_round(round_):
+                deltas, moved = self._mixer.mix(sent, buffers or {}, phase, key, after=updated)
+            buffers = moved or None
+            for i, x, delta in zip(places, updated, deltas, strict=True):
+                new[i] = x + delta
         self.sent, self.kind = round_.sent, round_.kind
         return jax.tree.unflatten(structure, new), buffers, outputs
 

@@ -159,11 +159,22 @@ def test_what_buffers_cannot_do_is_refused():
     with pytest.raises(ValueError, match="gossip_momentum=1 must be"):
         nodes.jit(same, same, gossip_momentum=1.0)
     step, state = nodes.jit(same, same), nodes.stack(jnp.ones(4))
-    with pytest.raises(ValueError, match=r"under jit or scan.*decentralize"):
-        jax.jit(functools.partial(step, phase=0))(state)
     step.reset(nodes.stack(jnp.ones(8)))
     with pytest.raises(ValueError, match=r"another model.*step.reset"):
         step(state, phase=0)
+
+
+@pytest.mark.parametrize("wire_dtype", [None, "int2"])
+@pytest.mark.parametrize("params", [lambda state: state[0], None], ids=["params", "optimizer"])
+def test_no_step_runs_under_an_outer_jit_or_scan(wire_dtype, params):
+    nodes, tx = make(PAIRS, wire_dtype=wire_dtype), optax.sgd(0.1)
+    tx = tx if params else algorithms.decentralize(tx, nodes.gossip)
+    step = functools.partial(nodes.jit(descent(tx), params), phase=0)
+    state, targets = replicas_test.start(nodes, tx), np.ones(16, np.float32)
+    with pytest.raises(ValueError, match="cannot run under jit or scan; call it from Python"):
+        jax.jit(step)(state, targets)
+    with pytest.raises(ValueError, match="cannot run under jit or scan; call it from Python"):
+        jax.lax.scan(lambda state, x: (step(state, x), None), state, targets[None])
 
 
 def test_weights_that_are_loaded_after_the_optimizers_references_get_a_warning():

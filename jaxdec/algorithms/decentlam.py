@@ -4,15 +4,15 @@ Decentralized SGD converges to a biased solution when the nodes have different d
 momentum amplifies this bias, which matters most with large batches.
 """
 
-import functools
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import optax
 
 from jaxdec.algorithms import blocks, linear, stability
 from jaxdec.errors import warn
-from jaxdec.gossip import Gossip, buffers
+from jaxdec.gossip import Gossip
+from jaxdec.gossip.buffers import Buffers, Mixer
 
 
 class DecentlamState(NamedTuple):
@@ -88,36 +88,46 @@ def decentlam(
         if gossip.few_bits:
             raise ValueError(problem)
         warn(problem)
-
-    def init_fn(params: optax.Params) -> DecentlamState:
-        return DecentlamState(blocks.zeros_like(params))
+    mixer = Mixer(gossip)
 
     def step_fn(
-        exchange: buffers.Exchange,
         updates: optax.Updates,
-        state: DecentlamState,
+        inner: tuple[DecentlamState, Buffers],
         params: optax.Params,
         rate: float | jax.Array,
         phase: int | jax.Array,
         key: jax.Array | None,
-    ) -> tuple[optax.Updates, DecentlamState]:
-        if order == "awc":
-            updates = blocks.gradient_barrier(updates)
-        step = blocks.scale(-rate, updates)
+    ) -> tuple[optax.Updates, tuple[DecentlamState, Buffers]]:
+        state, buffers = inner
+        step = blocks.scale(-rate, blocks.gradient_barrier(updates) if order == "awc" else updates)
         sent = optax.apply_updates(params, step) if order == "atc" else params
-        step = blocks.add(step, exchange(sent, phase, key))
+        delta, buffers = mixer.mix(sent, buffers, phase, key, after=updates)
+        step = blocks.add(step, delta)
         # `step` is now the DSGD update. Apply heavy-ball momentum to it.
         velocity = blocks.subtract(blocks.scale(momentum, state.velocity), step)
         moved = blocks.scale(-1.0, velocity)
         if nesterov:
             moved = blocks.subtract(step, blocks.scale(momentum, velocity))
-        return moved, DecentlamState(velocity)
+        return moved, (DecentlamState(velocity), buffers)
 
-    def transform(exchange: buffers.Exchange) -> optax.GradientTransformationExtraArgs:
-        step = functools.partial(step_fn, exchange)
-        return blocks.stepped("decentlam", init_fn, step, learning_rate, gossip=gossip)
+    def first(params: optax.Params) -> DecentlamState:
+        return DecentlamState(blocks.zeros_like(params))
 
-    core = buffers.with_references(gossip, transform)
+    stepped = blocks.stepped("decentlam", first, step_fn, learning_rate, gossip=gossip)
+
+    def init_fn(params: optax.Params) -> optax.OptState:
+        return mixer.wrap(stepped.init(params), mixer.init(params))
+
+    def update_fn(
+        updates: optax.Updates, state: Any, params: optax.Params | None = None, **extra: Any
+    ) -> tuple[optax.Updates, optax.OptState]:
+        (steps, own), buffers = mixer.unwrap(state)
+        state = blocks.SteppedState(steps, (own, buffers))
+        updates, state = stepped.update(updates, state, params, **extra)
+        own, buffers = state.inner
+        return updates, mixer.wrap(state._replace(inner=own), buffers)
+
+    core = optax.GradientTransformationExtraArgs(init_fn, update_fn)
     if lars:
         core = optax.with_extra_args_support(
             optax.chain(optax.scale_by_trust_ratio(trust_coefficient=0.001), core)

@@ -1,6 +1,5 @@
 """Combines any optax optimizer with gossip, and defines the SGD variants built that way."""
 
-import functools
 from typing import Any
 
 import jax
@@ -8,7 +7,8 @@ import optax
 
 from jaxdec.algorithms import blocks, copies
 from jaxdec.algorithms.rounds import round_of
-from jaxdec.gossip import Gossip, buffers
+from jaxdec.gossip import Gossip
+from jaxdec.gossip.buffers import Mixer
 
 
 def decentralize(
@@ -69,26 +69,23 @@ def decentralize(
       >>> jax.vmap(step, axis_name="node")(jnp.array([1.0, 3.0]))
       Array([ 1., -1.], dtype=float32)
     """
-    algorithm: buffers.Algorithm = functools.partial(combined, inner, gossip, order)
-    if gossip_momentum is not None:
-        if order == "atc":
-            raise ValueError(
-                f"gossip_momentum={gossip_momentum} cannot be combined with order='atc'; use "
-                "order='awc', or set it to None"
-            )
-        algorithm = buffers.with_momentum(gossip, algorithm, gossip_momentum)
-    return buffers.with_references(gossip, algorithm)
+    if gossip_momentum is not None and order == "atc":
+        raise ValueError(
+            f"gossip_momentum={gossip_momentum} cannot be combined with order='atc'; use "
+            "order='awc', or set it to None"
+        )
+    return combined(inner, Mixer(gossip, gossip_momentum), order)
 
 
 def combined(
-    inner: optax.GradientTransformation,
-    gossip: Gossip,
-    order: blocks.Order,
-    exchange: buffers.Exchange,
+    inner: optax.GradientTransformation, mixer: Mixer, order: blocks.Order
 ) -> optax.GradientTransformationExtraArgs:
-    """Implements `decentralize`. `exchange` gossips the parameters, and may be `gossip` itself."""
+    """Implements `decentralize`, with a mixer for the parameters."""
     blocks.check_order(order)
-    inner_ = optax.with_extra_args_support(inner)
+    gossip, inner_ = mixer.gossip, optax.with_extra_args_support(inner)
+
+    def init_fn(params: optax.Params) -> optax.OptState:
+        return mixer.wrap(inner_.init(params), mixer.init(params))
 
     def update_fn(
         updates: optax.Updates,
@@ -100,9 +97,10 @@ def combined(
         **extra: Any,
     ) -> tuple[optax.Updates, optax.OptState]:
         blocks.need_params("decentralize", params)
+        state, buffers = mixer.unwrap(state)
         phase = round_of(gossip, phase, state)
         param_copies = copies.find(inner_, updates, state, params, **extra)
-        if param_copies and exchange is not gossip:
+        if param_copies and mixer.has_buffers:
             named, remedy = "gossip_momentum", "gossip_momentum=None"
             if gossip.few_bits:
                 named, remedy = f"wire_dtype={gossip.wire_dtype!r}", "wire_dtype='bfloat16'"
@@ -111,23 +109,24 @@ def combined(
                 f"parameters, as schedule_free does; use another optimizer, or {remedy}"
             )
         if order == "awc":
-            delta = exchange(params, phase, key)
+            delta, buffers = mixer.mix(params, buffers, phase, key, after=updates)
             state = copies.mix(gossip, state, param_copies, phase, key)
             mixed = optax.apply_updates(params, delta)
             updates = blocks.gradient_barrier(updates)
             updates, state = inner_.update(updates, state, mixed, **extra)
         else:
-            updates, new_state = inner_.update(updates, state, params, **extra)
+            grads = updates
+            updates, new_state = inner_.update(grads, state, params, **extra)
             sent = optax.apply_updates(params, updates)
             if gossip.safeguards:  # An overflow stays in `updates`, which the caller may discard.
                 sent = blocks.finite_or(sent, params)
                 new_state = copies.finite_or(new_state, state, param_copies)
-            delta = exchange(sent, phase, key)
+            delta, buffers = mixer.mix(sent, buffers, phase, key, after=grads)
             state = copies.mix(gossip, new_state, param_copies, phase, key)
         # Add in the dtypes of the parameters, so that bfloat16 updates do not round the average.
-        return blocks.add(delta, updates), state
+        return blocks.add(delta, updates), mixer.wrap(state, buffers)
 
-    return optax.GradientTransformationExtraArgs(inner_.init, update_fn)
+    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
 
 def dsgd(

@@ -17,6 +17,7 @@ from jaxdec.algorithms import blocks, linear, stability
 from jaxdec.algorithms.decentralize import combined
 from jaxdec.algorithms.table import Row
 from jaxdec.gossip import Gossip, sparse, wire
+from jaxdec.gossip.buffers import Mixer
 
 __all__ = ["diloco", "fedavg", "gasloc", "local_sgd", "nesterov", "noloco", "sparseloco"]
 
@@ -51,7 +52,8 @@ def nesterov(
       >>> tx = jaxdec.algorithms.local_steps(optax.adamw(1e-3), outer, every=30)
     """
     blocks.check_momentum(momentum=momentum)
-    return combined(optax.sgd(learning_rate, momentum, nesterov=True), gossip, "atc", gossip)
+    sgd = optax.sgd(learning_rate, momentum, nesterov=True)
+    return combined(sgd, Mixer(gossip, plain=True), "atc")
 
 
 class RoundingState(NamedTuple):
@@ -230,7 +232,7 @@ def local_sgd(
       >>> outer = jaxdec.algorithms.outer.local_sgd(gossip)
       >>> tx = jaxdec.algorithms.local_steps(optax.adamw(1e-3), outer, every=30)
     """
-    return combined(optax.sgd(learning_rate), gossip, "atc", gossip)
+    return combined(optax.sgd(learning_rate), Mixer(gossip, plain=True), "atc")
 
 
 def fedavg(

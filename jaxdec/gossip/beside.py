@@ -1,4 +1,4 @@
-"""Gossip beside a trainer's step, with references and momentum outside the trainer's state."""
+"""Runs the mixer beside a trainer's step, on the stacked parameters of all nodes."""
 
 from typing import Any
 
@@ -7,81 +7,46 @@ import jax.numpy as jnp
 from jax import lax
 from jax.experimental.xla_metadata import set_xla_metadata
 
-from jaxdec.gossip import momentum, references, stacked
+from jaxdec.gossip import stacked
+from jaxdec.gossip.buffers import Buffers, Mixer
 from jaxdec.gossip.stacked import Arrays
 from jaxdec.xla import node_vmap
 
-# "references" has a list like the parameters for each neighbour, and "velocity" is such a list.
-Buffers = dict[str, Any]
 
+class StackedMixer(Mixer):
+    """A mixer for stacked arrays, whose buffers stay finite so that a trainer can roll back."""
 
-class Mixing:
-    """Mixes stacked parameters while a step updates them.
+    gossip: stacked.Stacked
 
-    Raises:
-      ValueError: If the graph does not suit the wire format, or the momentum `beta`.
-    """
-
-    def __init__(self, gossip: stacked.Stacked, beta: float | None):
-        if gossip.few_bits:
-            references.check(gossip)
-        if beta is not None:
-            momentum.check(gossip.topology, beta)
-        self._gossip = gossip
-        self._beta = beta
-        self.has_buffers = bool(gossip.few_bits) or beta is not None
-
-    def first(self, params: Arrays) -> Buffers:
-        """Returns the buffers for the start of a run, which costs one global average."""
-        buffers: Buffers = {}
-        if self._gossip.few_bits:
-            each_node = jax.vmap(lambda own: references.first(self._gossip, own))
-            buffers["references"] = list(each_node([_if_finite(x, 0) for x in params]))
-        if self._beta is not None:
-            buffers["velocity"] = momentum.first(params)
-        return buffers
+    def init(self, params: Arrays) -> Buffers:
+        return jax.vmap(super().init)([_if_finite(x, 0) for x in params])
 
     def mix(
-        self, round_: stacked.Round, old: Arrays, new: Arrays, buffers: Buffers | None
-    ) -> tuple[Arrays, Buffers | None]:
-        """Returns `new` + W `old` − `old`, and the next buffers.
-
-        Raises:
-          ValueError: If the buffers are not those of these parameters.
-        """
-        assert round_.phase is not None
-        moved = dict(buffers or {})
-        if _shapes(moved) != _shapes(jax.eval_shape(self.first, old)):
+        self, params: Arrays, buffers: Buffers, phase: Any, key: jax.Array | None, after: Arrays
+    ) -> tuple[Arrays, Buffers]:
+        if _shapes(buffers) != _shapes(jax.eval_shape(self.init, params)):
             raise ValueError(
                 "step.buffers belong to another model, graph, wire_dtype or gossip_momentum; call "
                 "step.reset() to start new ones"
             )
+        deltas, moved = super().mix(params, buffers, phase, key, after)
+        return deltas, jax.tree.map(_if_finite, moved, buffers)
+
+    def exchange(
+        self, params: Arrays, buffers: Buffers, phase: Any, key: jax.Array | None, after: Arrays
+    ) -> tuple[Arrays, Buffers]:
+        def one_node(params: Arrays, buffers: Buffers, after: Arrays) -> tuple[Arrays, Buffers]:
+            # Without the barrier, XLA fuses the encoding with the update, and nothing overlaps.
+            sent = lax.optimization_barrier(params)
+            return Mixer.exchange(self, sent, buffers, phase, key, after)
+
         # Otherwise the transfer may wait for a collective of the step, such as a gradient's norm.
         with set_xla_metadata(scheduler_delay_priority="1"):
-            if self._gossip.few_bits:
-                deltas, moved["references"] = self._exchange(round_, old, new, moved["references"])
-            else:
-                deltas = self._gossip.deltas(round_.phase, old, round_.specs(old), round_.key, new)
-                round_.sent = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in old]
-        if self._beta is not None:
-            deltas, moved["velocity"] = momentum.accelerate(deltas, moved["velocity"], self._beta)
-        mixed = [x + delta for x, delta in zip(new, deltas, strict=True)]
-        # A NaN in the buffers would outlive the trainer's rollback.
-        return mixed, jax.tree.map(_if_finite, moved, buffers) if buffers else None
-
-    def _exchange(
-        self, round_: stacked.Round, old: Arrays, new: Arrays, held: list[Arrays]
-    ) -> tuple[Arrays, list[Arrays]]:
-        gossip = self._gossip
-
-        def one_node(old: Arrays, new: Arrays, held: list[Arrays]) -> tuple[Arrays, list[Arrays]]:
-            # Without the barrier, XLA fuses the encoding with the update, and nothing overlaps.
-            sent = lax.optimization_barrier(old)
-            deltas, moved = references.exchange(gossip, sent, tuple(held), gossip.phase, after=new)
-            return deltas, list(moved)
-
-        with stacked.current_round(round_):
-            return node_vmap.vmap(one_node, 0, gossip.mesh)(old, new, held)
+            if self.has_references:
+                return node_vmap.vmap(one_node, 0, self.gossip.mesh)(params, buffers, after)
+            round_ = stacked.current_round.value
+            round_.sent = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in params]
+            return self.gossip.deltas(phase, params, round_.specs(params), key, after), {}
 
 
 def _shapes(buffers: Buffers) -> Any:

@@ -1,7 +1,7 @@
-"""Keeps the buffers of gossip, which are references and momentum, in an optimizer's state."""
+"""The mixer, which gossips parameters and keeps the buffers of that: references and momentum."""
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 import jax
@@ -14,10 +14,8 @@ from jaxdec.gossip import momentum, references, wire
 from jaxdec.gossip.gossip import Gossip
 from jaxdec.gossip.stacked import Stacked
 
-# (tree, phase, key) → W x − x, like a plain call of `Gossip`.
-Exchange: TypeAlias = Callable[[PyTree, int | jax.Array, jax.Array | None], PyTree]
-# Creates a transform that exchanges a tree like the parameters once per update.
-Algorithm: TypeAlias = Callable[[Exchange], optax.GradientTransformationExtraArgs]
+# "references" has a tree like the parameters for each neighbour, and "velocity" is such a tree.
+Buffers: TypeAlias = dict[str, Any]
 
 
 class ReferencesState(NamedTuple):
@@ -44,44 +42,76 @@ class MomentumState(NamedTuple):
         return self.wrapped_state
 
 
-def with_references(gossip: Gossip, algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
-    """Returns `algorithm(gossip)`, which in "int2" or "int4" gossips against references instead.
+class Mixer:
+    """Gossips a node's parameters, against references in "int2" and "int4", and with momentum.
+
+    Args:
+      gossip: The gossip operator.
+      beta: The momentum, or None.
+      plain: Whether to send the parameters themselves in "int2" and "int4" too.
 
     Raises:
-      ValueError: If the format needs references, but the graph is directed or hierarchical.
+      ValueError: If the graph does not suit the wire format or the momentum.
     """
-    if gossip.few_bits is None:
-        return algorithm(gossip)
-    references.check(gossip)
 
-    def step(held: PyTree, grads: PyTree, tree: PyTree, phase: Any, key: Any) -> Any:
-        del key
-        return references.exchange(gossip, tree, held, phase, after=grads)
+    def __init__(self, gossip: Gossip, beta: float | None = None, *, plain: bool = False):
+        self.gossip = gossip
+        self.beta = beta
+        self.has_references = not plain and gossip.few_bits is not None
+        self.has_buffers = self.has_references or beta is not None
+        if self.has_references:
+            references.check(gossip)
+        if beta is not None and gossip.safeguards and not isinstance(beta, jax.core.Tracer):
+            momentum.check(gossip.topology, float(beta))
 
-    first = functools.partial(references.first, gossip)
-    return _with_buffer(algorithm, gossip, ReferencesState, first, step)
+    def init(self, params: PyTree) -> Buffers:
+        """Returns the buffers for the start of a run. References cost one global average."""
+        buffers: Buffers = {}
+        if self.has_references:
+            buffers["references"] = list(references.first(self.gossip, params))
+        if self.beta is not None:
+            buffers["velocity"] = momentum.first(params)
+        return buffers
 
+    def mix(
+        self, params: PyTree, buffers: Buffers, phase: Any, key: jax.Array | None, after: PyTree
+    ) -> tuple[PyTree, Buffers]:
+        """Returns the change that gossip makes to `params`, and the next buffers.
 
-def with_momentum(gossip: Gossip, algorithm: Algorithm, beta: float) -> Algorithm:
-    """Returns `algorithm` with the momentum `beta` on its exchange.
+        `after` is a tree like `params`, such as the gradient, whose computation hides the transfer.
+        """
+        delta, moved = self.exchange(params, buffers, phase, key, after)
+        is_idle = isinstance(self.gossip, Stacked) and self.gossip.is_idle
+        if self.beta is not None and not is_idle:
+            delta, moved["velocity"] = momentum.accelerate(delta, buffers["velocity"], self.beta)
+        return delta, buffers | moved
 
-    Raises:
-      ValueError: If `beta` is out of range, or unstable on the graph.
-    """
-    if gossip.safeguards and not isinstance(beta, jax.core.Tracer):
-        momentum.check(gossip.topology, float(beta))
+    def exchange(
+        self, params: PyTree, buffers: Buffers, phase: Any, key: jax.Array | None, after: PyTree
+    ) -> tuple[PyTree, Buffers]:
+        """Returns W x − x or its quantized form, and those buffers that the exchange moves."""
+        if not self.has_references:
+            return self.gossip(params, phase, key), {}
+        held = tuple(buffers["references"])
+        delta, held = references.exchange(self.gossip, params, held, phase, after)
+        return delta, {"references": list(held)}
 
-    def accelerated(exchange: Exchange) -> optax.GradientTransformationExtraArgs:
-        def step(velocity: PyTree, grads: PyTree, tree: PyTree, phase: Any, key: Any) -> Any:
-            del grads
-            delta = exchange(tree, phase, key)
-            if isinstance(gossip, Stacked) and gossip.is_idle:
-                return delta, velocity
-            return momentum.accelerate(delta, velocity, beta)
+    def wrap(self, state: optax.OptState, buffers: Buffers) -> optax.OptState:
+        """Returns an optimizer's state with the buffers around it."""
+        if self.beta is not None:
+            state = MomentumState(state, buffers["velocity"])
+        if self.has_references:
+            state = ReferencesState(state, tuple(buffers["references"]))
+        return state
 
-        return _with_buffer(algorithm, exchange, MomentumState, momentum.first, step)
-
-    return accelerated
+    def unwrap(self, state: Any) -> tuple[Any, Buffers]:
+        """Undoes `wrap`."""
+        buffers: Buffers = {}
+        if self.has_references:
+            state, buffers["references"] = state
+        if self.beta is not None:
+            state, buffers["velocity"] = state
+        return state, buffers
 
 
 def warn_of_stale_references(state: PyTree, places: Sequence[int]) -> None:
@@ -116,40 +146,3 @@ def _are_stale(params: list[jax.Array], held: list[jax.Array]) -> jax.Array:
     sizes = norms(params)
     gaps = norms(optax.tree.sub(params, held))
     return (sizes.min() == sizes.max()) & (gaps.min() > 0.1 * sizes.max())
-
-
-def _with_buffer(
-    algorithm: Algorithm,
-    plain: Exchange,
-    make_state: Callable[[optax.OptState, PyTree], optax.OptState],
-    first: Callable[[optax.Params], PyTree],
-    step: Callable[..., tuple[PyTree, PyTree]],
-) -> optax.GradientTransformationExtraArgs:
-    """Returns the transform of `algorithm` for an exchange that has a buffer.
-
-    Args:
-      algorithm: Creates the transform for an exchange.
-      plain: The exchange without the buffer.
-      make_state: Pairs the algorithm's state with the buffer.
-      first: Maps the parameters to the initial buffer.
-      step: Maps (buffer, gradients, tree, phase, key) to (change of the tree, next buffer).
-    """
-    init = algorithm(plain).init
-
-    def init_fn(params: optax.Params) -> optax.OptState:
-        return make_state(init(params), first(params))
-
-    def update_fn(
-        updates: optax.Updates, state: Any, params: optax.Params | None = None, **extra: Any
-    ) -> tuple[optax.Updates, optax.OptState]:
-        wrapped, buffer = state
-
-        def exchange(tree: PyTree, phase: int | jax.Array, key: jax.Array | None) -> PyTree:
-            nonlocal buffer
-            delta, buffer = step(buffer, updates, tree, phase, key)
-            return delta
-
-        new, wrapped = algorithm(exchange).update(updates, wrapped, params, **extra)
-        return new, make_state(wrapped, buffer)
-
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+from typing import Any
 
 import jax
 from jax.experimental.compilation_cache import compilation_cache
@@ -36,8 +37,11 @@ def is_unsafe() -> bool:
     return jax.process_count() > 1 and jax.default_backend() != "tpu"
 
 
-def disable_if_unsafe() -> None:
-    """Turns off any cache that could hang the job, also one that the user has set up."""
-    if is_unsafe():
-        jax.config.update("jax_enable_compilation_cache", False)
-        compilation_cache.reset_cache()  # JAX reads the settings only at its first compilation.
+def disable_if_unsafe() -> str | None:
+    """Turns off any cache that could hang the job, and returns its folder if it had one."""
+    config: Any = jax.config
+    if not config.jax_enable_compilation_cache or not is_unsafe():
+        return None
+    config.update("jax_enable_compilation_cache", False)
+    compilation_cache.reset_cache()  # JAX reads the settings only at its first compilation.
+    return config.jax_compilation_cache_dir
