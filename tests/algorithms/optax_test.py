@@ -221,9 +221,12 @@ def test_a_second_copy_of_the_model_is_averaged_too(order, lift):
     np.testing.assert_allclose(found, 1.5, atol=0.2)  # The optimum, up to the learning rate's bias.
 
 
-@pytest.mark.parametrize("make", [optax.contrib.cocob, lambda: optax.contrib.madgrad(0.1)])
-def test_an_optimizer_that_starts_anew_from_its_first_model_is_refused(make):
-    tx = jaxdec.algorithms.decentralize(make(), jaxdec.Gossip(jaxdec.topology.ring(4)))
+@pytest.mark.parametrize("name", ["cocob", "madgrad"])
+def test_an_optimizer_that_starts_anew_from_its_first_model_is_refused(name):
+    if not hasattr(optax.contrib, name):
+        pytest.skip(f"optax {optax.__version__} has no {name}")
+    optimizer = getattr(optax.contrib, name)(learning_rate=0.1)
+    tx = jaxdec.algorithms.decentralize(optimizer, jaxdec.Gossip(jaxdec.topology.ring(4)))
     step = execution_modes.lift(lambda x: tx.update(x, tx.init(x), x)[0], "simulate", 4)
     with pytest.raises(ValueError, match="would undo every average; use another, such as"):
         step(np.ones((4, 2), np.float32))
