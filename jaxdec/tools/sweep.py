@@ -35,7 +35,7 @@ from jaxdec.distributed import engine_table, launchers
 from jaxdec.errors import EXIT_CODES, ConfigError, exit_code, warn
 from jaxdec.tools import sweep_runs
 from jaxdec.tools.compare import rows, workdirs
-from jaxdec.training.checkpointing import corrected_recipes
+from jaxdec.training.checkpointing import corrected_recipes, own_fields
 from jaxdec.training.checkpointing.workdir import locked, write_json
 from jaxdec.training.configuration import recipes, serialization, validate
 from jaxdec.training.console import screen
@@ -275,7 +275,7 @@ def _as_started(
     runs: Sequence[tuple[Overrides, ConfigDict]], folder: storage.Path
 ) -> list[tuple[Overrides, ConfigDict]]:
     """Gives the former values to the runs that began before their recipe was corrected."""
-    done = rows.read(folder)
+    done, runs = rows.read(folder), own_fields.of_sweep(runs, folder)
 
     def has_begun(overrides: Overrides, config: ConfigDict) -> bool:
         own = key(config)
@@ -467,7 +467,8 @@ def main(argv: list[str] | None = None) -> int:
         elif size != (None, None):
             raise ConfigError("--processes and --devices size a job; add --print=slurm")
         else:
-            runs = read(arguments.config, given)
+            listed = [(run.label, run.config) for run in _listed(arguments.config, given)]
+            runs = _validated(own_fields.of_sweep(listed, folder))
             with locked(folder):
                 lines = _train(runs, folder, arguments.together, arguments.jobs)
     except BrokenProcessPool:

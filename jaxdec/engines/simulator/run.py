@@ -16,7 +16,7 @@ from jaxdec.engines.simulator.methods import Method
 from jaxdec.engines.simulator.statistics import Throughput
 from jaxdec.engines.simulator.trainer import checked_steps
 from jaxdec.training.build import build
-from jaxdec.training.checkpointing import workdir
+from jaxdec.training.checkpointing import own_fields, workdir
 from jaxdec.training.console import screen
 from jaxdec.training.loop.divergence import Failures, non_finite
 from jaxdec.training.loop.reporter import due
@@ -42,7 +42,7 @@ def simulate(config: ConfigDict, folder: storage.PathLike) -> dict[str, Any]:
       TrainingDivergedError: a loss or gradient is not finite.
     """
     folder, console = storage.path(folder), screen()
-    config = resolved(config)
+    config = resolved(own_fields.of_run(config, folder))
     run = None if config.clock.timing_only else build(config)
     summary = workdir.create_or_resume(folder, config)
     if summary is None:

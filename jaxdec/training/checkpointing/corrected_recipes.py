@@ -10,7 +10,7 @@ from ml_collections import ConfigDict, FieldReference
 
 from jaxdec import storage
 from jaxdec.errors import ConfigError
-from jaxdec.training.checkpointing import workdir
+from jaxdec.training.checkpointing import own_fields, workdir
 from jaxdec.training.console import screen
 from jaxdec.training.processes import Processes
 
@@ -45,8 +45,10 @@ def as_started(config: ConfigDict, folder: storage.Path | None, processes: Proce
 
     A new run also gets them if it restores the recipe's former model, which it could not otherwise.
     The first process then prints which values the run keeps. Fields that the user has overridden
-    stay as they are. All processes must call this function.
+    stay as they are, and the user's own fields stay the user's. All processes must call this
+    function.
     """
+    config = own_fields.of_run(config, folder, processes)
     former = dict(_former_values(config))
     if not former:
         return config

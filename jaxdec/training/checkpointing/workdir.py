@@ -138,9 +138,9 @@ def record_size(workdir: storage.Path, config: ConfigDict) -> None:
     theirs = _flat(serialization.read(stored))
     ours = _flat(serialization.fields_of(config))
     changes = {name: ours[name] for name in _RECORDED if ours[name] != theirs[name]}
-    for name, value in changes.items():
+    for name in changes.keys() - serialization.taken(stored):  # The user's own fields stay.
         group, _, field = name.rpartition(".")
-        (stored[group] if group else stored)[field] = value
+        (stored[group] if group else stored)[field] = changes[name]
     if (stored["nodes"], stored["batch_size"]) != (config.nodes, config.batch_size):
         write_json(workdir / "config.json", stored | _size_fields(stored, config))
     elif changes:

@@ -29,6 +29,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.topology import Topology, changing, serialization
 from jaxdec.training.configuration import stable_graphs
+from jaxdec.training.tasks import task
 
 MODES = ("train", "evaluate")
 ENGINES = launchers.ENGINES
@@ -88,7 +89,7 @@ def make_topology(config: ConfigDict, graph: Topology | None = None) -> Topology
 
 def topology_fields(config: ConfigDict, graph: Topology | None = None) -> dict[str, Any]:
     """Returns the fields of `config.topology`, with the pairs and averages that the run needs."""
-    fields = config.topology.to_dict()
+    fields = config.topology.to_dict() | task.own_arguments(config, "topology")
     is_one_way = fields["name"] == "one_peer_exponential" and fields.get("symmetric") is None
     if is_one_way and has_references(config):
         fields |= {"symmetric": True} if config.nodes.bit_count() == 1 else {"name": "base_k"}

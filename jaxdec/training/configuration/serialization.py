@@ -10,15 +10,17 @@ The file holds every config field, and metadata under the key "jaxdec":
 "own_fields" lists the fields that the user added, and "files" has digests of the files that the
 config refers to. Format 1 has no metadata. Adding a field does not need a new format. If a file
 lacks a field, the value comes from `BEFORE`, the table of values that preserve earlier behaviour.
-If `BEFORE` has no entry for the field, the field's default is used.
+If `BEFORE` has no entry for the field, the field's default is used. If a file lists the new field's
+name under "own_fields", the user's field moves to the group `SHADOWED`.
 """
 
+import copy
 import functools
 import hashlib
 import json
 import os
 import pathlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from flax.traverse_util import flatten_dict, unflatten_dict
@@ -139,7 +141,7 @@ def read(saved: Fields) -> Fields:
                 f"its config has {unknown[0]}={fields[unknown[0]]!r}, a field of a newer jaxdec; "
                 "upgrade jaxdec"
             )
-    return unflatten_dict(before | moved(fields, _shadowed(saved)) | _UNSET, sep=".")
+    return unflatten_dict(before | moved(fields, taken(saved)) | _UNSET, sep=".")
 
 
 def fields_of(config: ConfigDict) -> Fields:
@@ -187,8 +189,7 @@ def complete_file(config: ConfigDict) -> list[str]:
     names = [] if "elastic" in config else _shadowed(config)  # Another field of version 0.2.0.
     with config.unlocked():
         for name in names:
-            config.update({SHADOWED: ConfigDict({name: dict(config.items(True))[name]})})
-            del config[name]
+            _shadow(config, name)
             warn(
                 f"config.{name} is taken as a field of your own, because the file is for jaxdec "
                 "0.1.0; to train with local steps, start it from jaxdec.default_config()"
@@ -197,9 +198,77 @@ def complete_file(config: ConfigDict) -> list[str]:
     return names
 
 
-def moved(fields: Fields, names: list[str]) -> Fields:
+def taken(saved: Fields) -> list[str]:
+    """Returns the dotted names of a saved config's own fields that jaxdec has taken since.
+
+    Examples:
+      >>> taken({"jaxdec": {"own_fields": ["epochs", "algorithm.scale_to_nodes"]}})
+      ['algorithm.scale_to_nodes']
+    """
+    own = saved.get(RECORD, {}).get("own_fields", [])
+    if _flat(saved).get("task.file") is None:
+        # A built-in model or dataset took them as arguments, so they had jaxdec's meaning.
+        own = [name for name in own if not name.startswith(("model.", "data."))]
+    # Either field may be a group. The shorter name is then the one that both use.
+    names = {
+        min(theirs, ours, key=len)
+        for theirs in own
+        for ours in _before()
+        if _is_under(theirs, ours) or _is_under(ours, theirs)
+    }
+    whole = _shadowed(saved)
+    return sorted({name for name in names if name.split(".")[0] not in whole}.union(whole))
+
+
+def with_own_fields(config: ConfigDict, saved: Fields, *others: Fields) -> ConfigDict:
+    """Returns a config in which the fields of `taken(saved)` are the user's again.
+
+    jaxdec's field may have turned the user's integer into a float. It becomes an integer again if
+    `saved` or one of the `others` has it as one.
+    """
+    names = [name for name in taken(saved) if _key(name) not in config.get(SHADOWED, {})]
+    if not names:
+        return config
+    config, earlier = copy.deepcopy(config), [_flat(each) for each in (saved, *others)]
+    with config.unlocked():
+        for name in names:
+            _shadow(config, name)
+            own, key = config[SHADOWED], _key(name)
+            if (value := own[key]) in [x[name] for x in earlier if type(x.get(name)) is int]:
+                del own[key]  # An assignment would convert it again.
+                own[key] = int(value)
+    complete(config)
+    return config
+
+
+def _shadow(config: ConfigDict, name: str) -> None:
+    """Moves a field of an unlocked config to the group `SHADOWED`, with its references."""
+    group, _, field = name.rpartition(".")
+    fields = dict((config[group] if group else config).items(preserve_field_references=True))
+    config.update({SHADOWED: ConfigDict({_key(name): fields.get(field)})})
+    if field in fields:
+        del config[name]
+
+
+def _key(name: str) -> str:
+    """Returns the key of a field in the group `SHADOWED`, where a dot would start a subgroup."""
+    return name.replace(".", "/")
+
+
+def moved(fields: Fields, names: Iterable[str]) -> Fields:
     """Returns `fields`, keyed by dotted name, with those under `names` in the group `SHADOWED`."""
-    return {f"{SHADOWED}.{k}" if k.split(".")[0] in names else k: v for k, v in fields.items()}
+    for name in names:
+        fields = _renamed(fields, name, f"{SHADOWED}.{_key(name)}")
+    return fields
+
+
+def _renamed(fields: Fields, old: str, new: str) -> Fields:
+    """Renames a field or a group in a dict that is keyed by dotted name."""
+    return {new + k.removeprefix(old) if _is_under(k, old) else k: v for k, v in fields.items()}
+
+
+def _is_under(name: str, group: str) -> bool:
+    return name == group or name.startswith(f"{group}.")
 
 
 def _shadowed(config: ConfigDict | Fields) -> list[str]:
@@ -220,15 +289,17 @@ def identity(config: ConfigDict) -> Fields:
     own = {name: fields.pop(f"task.{name}") for name in ("file", "source")}
     fields["task.file"] = task.label(own)
     fields["eval_batch"] = config.eval_batch or MAX_EVAL_BATCH  # The default of version 0.1.
-    prefix = f"{SHADOWED}." if fields.get("local_steps") is None else ""
-    return unflatten_dict(
-        {
-            name.removeprefix(prefix): value
-            for name, value in fields.items()
-            if name in FORMAT_1 or name not in before or value != before[name]
-        },
-        sep=".",
-    )
+    fields = {
+        name: value
+        for name, value in fields.items()
+        if name in FORMAT_1 or name not in before or value != before[name]
+    }
+    in_use = fields.keys() | ({"outer"} if "local_steps" in fields else set())
+    for key in config.get(SHADOWED, {}):  # They had their own names when the run began.
+        name = key.replace("/", ".")
+        if not any(_is_under(each, name) for each in in_use):
+            fields = _renamed(fields, f"{SHADOWED}.{key}", name)
+    return unflatten_dict(fields, sep=".")
 
 
 @functools.cache

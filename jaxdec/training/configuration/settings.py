@@ -20,6 +20,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, momentum
 from jaxdec.topology import Topology, changing
 from jaxdec.training.configuration import automatic, factories
+from jaxdec.training.tasks import task
 from jaxdec.xla import passes
 
 
@@ -364,7 +365,7 @@ def resolve(
         mesh=mesh,
         topology=topology,
         gossip_momentum=_gossip_momentum(config, topology),
-        algorithm=AlgorithmSettings(algorithm.name, _options(algorithm, "learning_rate")),
+        algorithm=AlgorithmSettings(algorithm.name, _options(config, "algorithm", "learning_rate")),
         schedule=schedule,
         asynchronous=AsyncSettings(workers.mode, workers.schedule, workers.slow_factor),
         sync=sync,
@@ -424,14 +425,14 @@ def resolve_outer(config: ConfigDict) -> OuterSettings:
     """Returns the outer optimizer that a config specifies."""
     exchanges = "delay", "fragments", "weights", "hub_gb_per_hour"
     of_peers = "join_warmup_steps", "checkpoint_minutes"
-    return OuterSettings(config.outer.name, _options(config.outer, *exchanges, *of_peers))
+    return OuterSettings(config.outer.name, _options(config, "outer", *exchanges, *of_peers))
 
 
-def _options(group: ConfigDict, *omitted: str) -> dict[str, Any]:
+def _options(config: ConfigDict, group: str, *omitted: str) -> dict[str, Any]:
     """Returns the fields of `group` that are set, except for its name and `omitted`."""
-    return {
-        k: v for k, v in group.to_dict().items() if v is not None and k not in ("name", *omitted)
-    }
+    fields = config[group].to_dict()
+    given = {k: v for k, v in fields.items() if v is not None and k not in ("name", *omitted)}
+    return given | task.own_arguments(config, group)
 
 
 def resolve_mesh(config: ConfigDict) -> MeshSettings:

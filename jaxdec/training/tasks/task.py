@@ -24,7 +24,8 @@ from jaxdec.errors import ConfigError
 
 # The value of `config.task.file` for a run of `fit`, whose task is not defined by a file.
 OBJECTS = "jaxdec.fit"
-# The config group for a user's own fields whose names jaxdec has taken since.
+# The config group for a user's own fields whose names jaxdec has taken since. The key of a field in
+# another group has a slash, as in "algorithm/scale_to_nodes".
 SHADOWED = "shadowed_fields"
 _UNNAMED = "config.py"  # The name of a stored config file that defines no task.
 
@@ -144,11 +145,9 @@ def load(config: ConfigDict) -> Task:
             f"config.task.file={path} defines no task; add def task(config): return "
             "jaxdec.Task(model=..., loss=..., train=..., test=...)"
         )
-    if SHADOWED in config:
-        config = ConfigDict({**config, **config[SHADOWED]})
     try:
         with synthetic.replacing(config.data.synthetic):
-            found = make(config)
+            found = make(_as_written(config))
     except ConfigError:
         raise
     except Exception as error:
@@ -159,6 +158,32 @@ def load(config: ConfigDict) -> Task:
             "jaxdec.Task(model=..., loss=..., train=..., test=...)"
         )
     return found
+
+
+def _as_written(config: ConfigDict) -> ConfigDict:
+    """Returns the config with the user's fields of `SHADOWED` in the place of jaxdec's."""
+    if SHADOWED not in config:
+        return config
+    fields = {**config}
+    for key, value in config[SHADOWED].items():
+        group, _, name = key.rpartition("/")
+        fields |= {group: {**fields[group], name: value}} if group else {name: value}
+    return ConfigDict(fields)
+
+
+def own_arguments(config: ConfigDict, group: str) -> dict[str, Any]:
+    """Returns the fields in `SHADOWED` for an algorithm or topology that the user has registered.
+
+    `group` is "algorithm", "outer" or "topology".
+    """
+    module = topology if group == "topology" else table
+    if SHADOWED not in config or config[group].name not in module.NAMES.keys() - module.BUILTIN:
+        return {}
+    return {
+        key.removeprefix(f"{group}/"): value
+        for key, value in config[SHADOWED].to_dict().items()
+        if key.startswith(f"{group}/") and value is not None
+    }
 
 
 def announce_stored_code(config: ConfigDict, origin: object) -> None:

@@ -1,0 +1,126 @@
+"""A user's own config field stays the user's in an old workdir, after jaxdec has taken its name."""
+
+import json
+import pathlib
+import runpy
+import shutil
+
+import numpy as np
+import pytest
+from ml_collections import ConfigDict
+
+import jaxdec
+from jaxdec.errors import ConfigError
+from jaxdec.tools import export, sweep
+from jaxdec.trainer import train_and_evaluate
+from jaxdec.training.checkpointing import own_fields, workdir
+from jaxdec.training.configuration import defaults, factories, serialization
+from jaxdec.training.configuration.settings import resolve
+from jaxdec.training.tasks import task
+from tests import ROOT, runs
+
+SAVED = ROOT / "tests" / "workdirs" / "own_fields_0_6"
+TAKEN = {"checkpoint_minutes": float, "algorithm.delayed": bool, "schedule.offset": float}
+
+
+@pytest.fixture
+def mine(tmp_path, monkeypatch):
+    """The config of the old runs, in a version that has fields with the names of all its own."""
+    for name in TAKEN.keys() - defaults.FIELDS.keys():
+        monkeypatch.setitem(defaults.FIELDS, name, (TAKEN[name], ""))
+    monkeypatch.setattr(serialization, "_before", serialization._before.__wrapped__)  # No cache.
+    shutil.copytree(SAVED, tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+    config = runpy.run_path("mine.py")["get_config"]()
+    task.record_file(config, "mine.py")
+    return config.lock()
+
+
+def _saved(config, *own):
+    """Returns the config.json of a version that did not have the fields `own`."""
+    saved = serialization.to_json(config)
+    saved["jaxdec"]["own_fields"] = list(own)
+    return saved
+
+
+def test_the_run_resumes_with_the_same_file(mine, capsys):
+    summary = train_and_evaluate(mine, "run")
+    printed = capsys.readouterr()
+    assert "continuing from the checkpoint of step 2" in printed.out + printed.err
+    assert "config.algorithm.delayed stays a field of your own in run" in printed.err
+    expected = json.loads(pathlib.Path("summary.json").read_text())["consensus_distance"]
+    np.testing.assert_allclose(summary["consensus_distance"], expected, rtol=1e-5)
+    assert pathlib.Path("run/config.json").read_bytes() == (SAVED / "run/config.json").read_bytes()
+
+    mine.schedule.offset = 0.5
+    with pytest.raises(ConfigError, match=r"another run, with .*schedule/offset: 0.25 vs. 0.5"):
+        train_and_evaluate(mine, "run")
+
+
+@pytest.mark.usefixtures("mine")
+def test_the_run_is_loaded_and_exported():
+    stored = jaxdec.load_arrays("run")
+    assert stored.config["checkpoint_minutes"] == jaxdec.default_config().checkpoint_minutes
+    np.testing.assert_allclose(jaxdec.load("run").model["w"], stored.params["w"])
+    assert export.main(["run", "model"]) == 0
+
+
+@pytest.mark.usefixtures("mine")
+def test_the_sweep_has_nothing_left_to_train():
+    before = pathlib.Path("sweep/results.jsonl").read_text()
+    assert sweep.main(["--config=mine.py", "--workdir=sweep"]) == 0
+    assert pathlib.Path("sweep/results.jsonl").read_text() == before
+    assert len(list(pathlib.Path("sweep/runs").iterdir())) == 1
+
+
+def test_in_a_new_run_the_fields_are_jaxdecs(mine, tmp_path):
+    assert own_fields.of_run(mine, tmp_path / "new") is mine
+    assert serialization.to_json(mine)["jaxdec"]["own_fields"] == []
+
+
+def test_the_users_value_has_no_effect_on_jaxdec(tmp_path):
+    config = jaxdec.default_config()
+    config.update(nodes=2, steps=2, batch_size=2, model={"hidden": (2,)})
+    plain = train_and_evaluate(config, tmp_path)
+    config.gossip_momentum, config.algorithm.scale_to_nodes = 0.5, True
+    with pytest.raises(ConfigError, match=r"gossip_momentum|scale_to_nodes"):
+        train_and_evaluate(config, tmp_path / "new")
+    saved = _saved(config, "gossip_momentum", "algorithm.scale_to_nodes")
+    workdir.write_json(tmp_path / "config.json", saved)
+    assert runs.untimed(train_and_evaluate(config, tmp_path)) == runs.untimed(plain)
+
+
+def test_a_field_of_another_type_resumes_from_the_group_for_taken_names(tmp_path):
+    config = jaxdec.default_config()
+    saved = _saved(config, "keep_every.first", "algorithm.scale_to_nodes")
+    saved["keep_every"], saved["algorithm"]["scale_to_nodes"] = {"first": "one"}, 8
+    workdir.write_json(tmp_path / "config.json", saved)
+    own = {"keep_every": {"first": "one"}, "algorithm/scale_to_nodes": 8}
+    config.shadowed_fields, config.keep_every = ConfigDict(own), 100
+    assert workdir.check(tmp_path, own_fields.of_run(config, tmp_path))
+    workdir.record_size(tmp_path, config)
+    assert workdir.read_config(tmp_path, "")["shadowed_fields"] == own
+
+
+def test_a_registered_topology_gets_the_users_value():
+    jaxdec.topology.register("mine", lambda n, graph="ring": jaxdec.topology.by_name(graph, n))
+    config = jaxdec.default_config()
+    config.topology.update(name="mine", graph="complete")
+    kept = serialization.with_own_fields(config, _saved(config, "topology.graph"))
+    assert kept.topology.graph is None
+    np.testing.assert_allclose(factories.make_topology(kept).matrix(0), 1 / 8)
+
+
+def test_a_built_in_algorithm_does_not_get_the_users_value():
+    config = jaxdec.default_config()
+    config.algorithm.l2 = 0.5
+    kept = serialization.with_own_fields(config, _saved(config, "algorithm.l2"))
+    assert (resolve(config).algorithm.options, resolve(kept).algorithm.options) == ({"l2": 0.5}, {})
+
+
+def test_an_argument_that_a_built_in_model_took_before_it_was_a_field_still_applies():
+    config = jaxdec.default_config()
+    config.model.kv_heads = 2
+    assert serialization.read(_saved(config, "model.kv_heads"))["model"]["kv_heads"] == 2
+    config.task.file = "mine.py"
+    assert serialization.read(_saved(config, "model.kv_heads"))["model"]["kv_heads"] is None
