@@ -19,7 +19,7 @@ from tensorflow_datasets.core.hashing import Hasher
 import jaxdec
 from experiments.input import run as stand_in
 from jaxdec import data
-from jaxdec.data.vision import cifar10, imagenet, record_writer, records
+from jaxdec.data.vision import cifar10, imagenet, imagenet_files, record_writer, records
 from jaxdec.tools import data as command
 from jaxdec.training.tasks.builtin import make_task
 from tests import ROOT, runs
@@ -112,12 +112,14 @@ def test_only_other_images_are_refused_after_a_preparation(folders, archives, tm
     ("spoil", "message"),
     [
         (
-            lambda x: [path.rename(x / "val" / path.name) for path in list(x.glob("val/*/*"))],
+            lambda x: [
+                path.rename(x / "val" / f"a{path.name}") for path in list(x.glob("val/*/*"))
+            ],
             "have no classes; move each to val/CLASS/, or put ILSVRC2012_img_val.tar beside",
         ),
         (lambda x: shutil.rmtree(x / "train"), "has no train images"),
         (lambda x: shutil.rmtree(x / "train" / SYNSETS[0]), "classes without training images"),
-        (lambda x: (x / "train" / SYNSETS[0] / "a.jpg").touch(), "a.jpg is not an image"),
+        (lambda x: (x / "train" / SYNSETS[0] / "a.jpg").touch(), "a.jpg cannot be read"),
         (
             lambda x: (x / "ILSVRC2012_img_val.tar").write_bytes(tar({"a": bytes(9000)})[:5000]),
             "truncated or corrupt",
@@ -128,7 +130,56 @@ def test_a_bad_source_names_the_remedy_and_leaves_nothing(spoil, message, folder
     spoil(folders)
     with pytest.raises(data.DataError, match=message):
         imagenet.prepare(tmp_path / "data", folders)
-    assert not list(tmp_path.glob("data/*/*"))
+    assert not list(tmp_path.glob("data/*/*/"))
+
+
+@pytest.mark.parametrize(
+    ("root", "flat", "move"),
+    [("ILSVRC/Data/CLS-LOC", 3, shutil.move), (".", 1, shutil.move), (".", 2, shutil.copy)],
+)
+def test_validation_images_need_not_be_sorted(root, flat, move, folders, tmp_path):
+    imagenet.prepare(tmp_path / "sorted", folders)
+    copy = shutil.copytree(folders, tmp_path / "copy" / root)
+    for path in sorted(copy.glob("val/*/*"))[:flat]:
+        move(path, copy / "val")
+    imagenet.prepare(tmp_path / "flat", tmp_path / "copy")
+    found, expected = (
+        stored(imagenet.NAME, tmp_path / name, "validation") for name in ("flat", "sorted")
+    )
+    assert found == expected
+
+
+def test_a_subset_of_the_classes_gets_its_validation_images(folders, tmp_path, capsys):
+    for path in list(folders.glob("val/*/*")):
+        shutil.move(path, folders / "val")
+    (folders / "val" / "stray.jpg").touch()
+    shutil.rmtree(folders / "train" / SYNSETS[1])
+    imagenet.prepare(tmp_path, folders)
+    assert sorted(imagenet.load(tmp_path).test.groups) == [0, 1]
+    warnings = capsys.readouterr().err
+    assert all(x in warnings for x in ("stray.jpg", "1 validation images", "--config.epochs=90"))
+
+
+def test_one_pass_names_all_unreadable_images_and_the_next_checks_only_those(folders, tmp_path):
+    padded, *bad = sorted(folders.glob("train/*/n*"))[:6]
+    padded.write_bytes(padded.read_bytes() + b"after the end")
+    contents = {path: path.read_bytes() for path in bad}
+    for path, content in contents.items():
+        path.write_bytes(content[:-30])
+    bad[-1].unlink()
+    bad[-1].symlink_to("nowhere")
+    with pytest.raises(data.DataError, match=f"{bad[0].name}.* and 2 more"):
+        imagenet.prepare(tmp_path, folders)
+    notes = tmp_path / imagenet.CHECKED
+    assert (notes / "unreadable.txt").read_text().split() == list(map(str, bad))
+    for path, content in contents.items():
+        path.write_bytes(content)
+    with mock.patch.object(Image, "open", wraps=Image.open) as opened:
+        imagenet_files.check(imagenet_files.find(folders), notes)
+    assert opened.call_count == len(bad)
+    imagenet.prepare(tmp_path, folders)
+    assert len(imagenet.load(tmp_path).train.take(np.arange(12))["inputs"]) == 12
+    assert not notes.exists()
 
 
 KILLED = """
@@ -136,7 +187,8 @@ import os, pathlib, sys
 from jaxdec.data.vision import imagenet
 
 def kill(event, arguments):
-    if event == "open" and str(arguments[0]).endswith(sys.argv[3]):
+    is_writing = event == "open" and "incomplete." in str(os.listdir(sys.argv[1]))
+    if is_writing and str(arguments[0]).endswith(sys.argv[3]):
         os.kill(os.getpid(), 9)
 
 sys.addaudithook(kill)

@@ -20,6 +20,7 @@ NEEDS = imagenet_files.NEEDS
 NAME = "imagenet2012"
 SPLITS = {"train": "train", "test": "validation"}  # the real test labels are not public
 LABELS = "jaxdec_imagenet2012"  # labels are stored separately, since partitioning needs them all
+CHECKED = "jaxdec_imagenet2012_check"  # what an unfinished preparation knows of the images
 SIZE = 224
 CENTRE = 224 / 256  # the side of the evaluation crop, relative to the image's shorter side
 MEAN, DEVIATION = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
@@ -131,6 +132,7 @@ def _write(data_dir: pathlib.Path, source: pathlib.Path) -> dict[str, list[int]]
 
     found = imagenet_files.find(source)
     labels = imagenet_files.labels(source, found)
+    imagenet_files.check(found, data_dir / CHECKED)
     features = {
         "file_name": tfds.features.Text(),
         "image": tfds.features.Image(encoding_format="jpeg"),
@@ -142,6 +144,7 @@ def _write(data_dir: pathlib.Path, source: pathlib.Path) -> dict[str, list[int]]
 
     digest = imagenet_files.digest(found)
     record_writer.write(data_dir / NAME / "5.1.0", features, found, read, digest)
+    shutil.rmtree(data_dir / CHECKED, ignore_errors=True)
     return {split: [labels[file.synset] for file in files] for split, files in found.items()}
 
 
