@@ -35,6 +35,7 @@ import importlib.metadata
 import importlib.util
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 import sys
@@ -54,11 +55,15 @@ def source_url():
     here = pathlib.Path.cwd()
     clones = [x for x in (here, *here.parents) if (x / "jaxdec" / "__init__.py").exists()]
     clones = [x for x in clones if (x / "pyproject.toml").exists()]
-    wheels = sorted(here.glob("jaxdec-*.whl"), key=os.path.getmtime, reverse=True)
+    wheels = sorted(here.glob("*jaxdec-*.whl"), key=os.path.getmtime, reverse=True)
     source = SOURCE or str(next(iter(clones + wheels), "")) or ask_for_source()
     if "://" in source:
         return source
     path = pathlib.Path(source).expanduser()
+    # pip refuses the names that a second copy of a wheel gets, such as "NAME (1).whl".
+    valid = re.search(r"jaxdec-[^-]+-py3-none-any", path.name)
+    if valid and path.is_file() and path.name != f"{valid[0]}.whl":
+        path = shutil.copy(path, pathlib.Path(tempfile.mkdtemp(), f"{valid[0]}.whl"))
     if source and (path.is_file() or (path / "pyproject.toml").exists()):
         return path.resolve().as_uri()
     raise FileNotFoundError(

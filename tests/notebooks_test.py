@@ -3,8 +3,10 @@
 import ast
 import fnmatch
 import importlib.metadata
+import pathlib
 import subprocess
 import sys
+import tempfile
 import types
 from unittest import mock
 
@@ -105,6 +107,14 @@ def test_the_install_cell_finds_a_wheel_a_url_or_the_clone(install, tmp_path, mo
     assert install("git+file:///clone") == "jaxdec @ git+file:///clone"
     monkeypatch.chdir(ROOT / "colab")
     assert install() == install("..") == f"jaxdec @ {ROOT.resolve().as_uri()}"
+
+
+@pytest.mark.parametrize("copy", ["{} (1).whl", "{}-2.whl", "Copy of {}.whl"])
+def test_the_install_cell_gives_a_second_copy_its_name_back(copy, install, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    (tmp_path / copy.format("jaxdec-1.0-py3-none-any")).write_text("the second")
+    given = pathlib.Path(install().removeprefix("jaxdec @ file://"))
+    assert (given.name, given.read_text()) == ("jaxdec-1.0-py3-none-any.whl", "the second")
 
 
 @pytest.mark.parametrize("source", ["", "jaxdec", "jaxdec[tpu]", "missing.whl"])
