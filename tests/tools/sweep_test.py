@@ -162,6 +162,7 @@ BATCHED = {"seed": [0, 1, 2, 3], RATE: [0.05, 0.2]}
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:an all-reduce ignores")
 @hypothesis.seed(0)
 @hypothesis.settings(
     max_examples=3,

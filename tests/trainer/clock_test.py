@@ -18,6 +18,9 @@ MODEL = np.array(3, np.float32)
 PLAIN = dict(train=X, test=X, optimizer=optax.sgd(0.1), topology="ring", nodes=4, verbose=False)
 PLAIN |= dict(batch_size=64, steps=12, log_every=3, eval_every=4)
 SLOW = dict(clock={"seconds": 0.5}, asynchronous={"slow_factor": 10.0})
+FAILING = {"name": "ring", "drop_probability": 0.3}
+OWN_GRAPH = {"name": "from_matrices", "matrices": np.full((4, 4), 0.25)}
+LAZY_TREE = {"name": "chain", "lazy": True}
 METHODS = ["ad_psgd", "parameter_server", "dpsgd", "allreduce"]
 
 
@@ -108,6 +111,12 @@ def test_a_restored_run_is_interrupted_and_resumes_to_the_bit(method, tmp_path):
         (dict(asynchronous={"mode": "strict"}, clock={}), "'dpsgd' ignores asynchronous.mode"),
         (dict(clock={"enabled": False, "seconds": 1.0}), "'spmd' ignores clock.seconds=1.0"),
         (dict(engine="async", lift="mesh"), "'async' ignores lift='mesh'"),
+        (dict(engine="async", topology=FAILING), "'async' ignores topology.drop_probability=0.3"),
+        (dict(algorithm="allreduce", topology=FAILING), "all-reduce ignores topology.drop_prob"),
+        (dict(topology=FAILING | OWN_GRAPH), "own graph ignores topology.drop_probability"),
+        (dict(optimizer="relay_sgd", topology=LAZY_TREE), "relay_sgd ignores topology.lazy"),
+        (dict(local_steps=3, algorithm={"order": "atc"}), "local steps ignores algorithm.order"),
+        (dict(optimizer=lambda _: optax.sgd(0.1), algorithm={"order": "atc"}), "own algorithm ig"),
     ],
 )
 def test_an_ignored_setting_is_named(fields, message):

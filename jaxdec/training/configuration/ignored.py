@@ -1,8 +1,9 @@
-"""Warns of settings that have no effect with the engine of a run."""
+"""Warns of settings that have no effect with the engine or the method of a run."""
 
 from collections.abc import Iterator
 
 from jaxdec import errors
+from jaxdec.training.configuration import factories
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.configuration.settings import Settings
 
@@ -15,9 +16,10 @@ def warn(settings: Settings) -> None:
     reader = f"engine={settings.engine!r}"
     if config.clock.enabled:
         reader = f"clock.method={config.clock.method!r}"
-    for names, remedy in _unread(settings):
+    by_engine = ((reader, *group) for group in _unread(settings))
+    for who, names, remedy in (*by_engine, *_unread_by_method(settings)):
         if given := [f"{x}={config[x]!r}" for x in names if config[x] != default[x]]:
-            errors.warn(f"{reader} ignores {', '.join(given)}; {remedy}")
+            errors.warn(f"{who} ignores {', '.join(given)}; {remedy}")
 
 
 def _unread(settings: Settings) -> Iterator[tuple[list[str], str]]:
@@ -29,6 +31,7 @@ def _unread(settings: Settings) -> Iterator[tuple[list[str], str]]:
         yield ["asynchronous.slow_factor"], f"to simulate a straggler, {_ON_CLOCK}"
     if engine.has_workers:
         yield ["topology.lazy"], "remove it, because two workers always take their plain mean"
+        yield ["topology.drop_probability"], "its links never fail, so use synchronous gossip"
     else:
         has_server = clock.enabled and clock.method == "parameter_server"
         schedule = [] if has_server else ["asynchronous.schedule"]
@@ -36,3 +39,20 @@ def _unread(settings: Settings) -> Iterator[tuple[list[str], str]]:
     if not engine.is_one_program:
         lift = ["lift"] if settings.config.lift == "mesh" else []
         yield [*lift, "vmapped"], "remove it, or use engine='spmd'"
+
+
+def _unread_by_method(settings: Settings) -> Iterator[tuple[str, list[str], str]]:
+    """Like `_unread`, but each group begins with the algorithm or graph that does not read it."""
+    method = settings.algorithm if settings.sync is None else settings.outer
+    if method.name in factories.ALL_REDUCING:
+        yield "an all-reduce", ["topology.lazy", "topology.drop_probability"], "it uses no graph"
+    elif settings.topology_name in (factories.CUSTOM, factories.FUNCTION):
+        unread = set(default_config().topology) - {"name", "graph", "lazy", "mean_every"}
+        names = [f"topology.{name}" for name in sorted(unread)]
+        yield "your own graph", names, "change the graph itself, as topology.drop_links does"
+    if method.name == "relay_sgd":
+        yield "relay_sgd", ["topology.lazy"], "remove it, because the tree's weights are not used"
+    if settings.algorithm.name == factories.OWN:
+        yield "your own algorithm", ["algorithm.order"], "pass it to algorithms.decentralize there"
+    elif settings.sync is not None:
+        yield "a run with local steps", ["algorithm.order"], "remove it, since they do not gossip"
