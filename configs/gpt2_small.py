@@ -3,6 +3,7 @@
 Claim: a language model can be pretrained without all-reduce.
 Run: jaxdec train --config=gpt2_small --workdir=DIR
      gpt2_small:fast has one node per host, and is predicted to reach a loss sooner
+     gpt2_small:ethernet and gpt2_small:workstations gossip in int2, for slow links
      data: jaxdec data prepare tokens --source='corpus/*.parquet' --folder=openwebtext
                --tokenizer=openai-community/gpt2
      nanoGPT's train.bin and val.bin also work, if you rename the latter to test.bin
@@ -19,17 +20,24 @@ node's whole gradient instead of each bucket.
 
 The variant :fast has the same hardware and batch size. Each host is one node, which sends one peer
 its model in bfloat16 (see experiments/token_cost). It keeps the paper's learning rate and betas.
+
+The variant :ethernet is :fast with gossip in int2 and with momentum. It has AllReduce's settings,
+which scale_to_nodes converts. The variant :workstations trains the same on two to four hosts with
+one 24 GB card each. It continues on the hosts that remain, and saves every 20 minutes.
 """
 
 from ml_collections import ConfigDict
 
 import jaxdec
 
+VARIANTS = ("fast", "ethernet", "workstations")
+
 
 def get_config(variant: str = "") -> ConfigDict:
-    if variant not in ("", "fast"):
+    if variant not in ("", *VARIANTS):
         raise ValueError(
-            f"variant {variant!r} is unknown; append :fast to the config name, or none"
+            f"variant {variant!r} is unknown; append :{', :'.join(VARIANTS)} to the config name, "
+            "or none"
         )
     config = jaxdec.default_config()
     config.nodes = 16
@@ -65,7 +73,7 @@ def get_config(variant: str = "") -> ConfigDict:
     config.eval_every = 2000
     config.eval_batch = 8
     config.checkpoint_every = 2000
-    if variant == "fast":
+    if variant in VARIANTS:
         config.nodes = 4
         config.mesh.data = 4
         config.accumulate = 1
@@ -76,6 +84,17 @@ def get_config(variant: str = "") -> ConfigDict:
         config.algorithm.window = None
         config.eval_batch = 32
         config.eval_nodes = False
+    if variant in ("ethernet", "workstations"):
+        config.wire_dtype = "int2"
+        config.gossip_momentum = 0.95
+        config.algorithm.b2 = 0.95
+        config.algorithm.scale_to_nodes = True
+    if variant == "workstations":
+        config.mesh.data = 1
+        config.accumulate = 5
+        config.eval_batch = 8
+        config.elastic = True
+        config.checkpoint_minutes = 20.0
     return config
 
 

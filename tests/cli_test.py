@@ -220,3 +220,38 @@ def test_a_mistyped_flag_suggests_the_right_one(flag, meant, tmp_path):
     done = runs.call("train", "--config=quickstart", f"--workdir={tmp_path}", flag)
     assert done.returncode == 2
     assert f"; try {meant}" in done.stderr
+
+
+BESIDE = """
+import jaxdec, steps_beside
+
+def get_config():
+    config = jaxdec.default_config()
+    config.update(nodes=2, batch_size=2, steps=steps_beside.STEPS)
+    return config
+
+def task(config):
+    import numpy as np
+    return jaxdec.Task({"w": np.ones(2, "f")}, steps_beside.loss, train=np.ones((8, 2), "f"))
+"""
+
+
+@pytest.mark.slow
+def test_a_config_imports_a_module_beside_it_in_training_and_export(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (folder := tmp_path / "project").mkdir()
+    (folder / "mine.py").write_text(BESIDE)
+    (folder / "steps_beside.py").write_text("STEPS = 3\nloss = lambda p, x: (x @ p['w']).mean()")
+    for words in ("train --config=project/mine.py --workdir=run", "export run model"):
+        done = runs.call(*words.split())
+        assert done.returncode == 0, done.stderr
+        del sys.modules["steps_beside"]
+    assert runs.summary(tmp_path / "run")["steps"] == 3
+
+
+def test_plans_help_fits_two_screens_and_says_where_the_fields_are(command, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    lines = command("plan", "--help")[1].strip().splitlines()
+    assert len(lines) <= 48
+    assert max(map(len, lines)) <= 80
+    assert "jaxdec train --help" in lines[-1]

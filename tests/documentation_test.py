@@ -155,6 +155,9 @@ def test_commands_run(page, tmp_path, monkeypatch):
             stops = ["--config.steps=60"] * (program in ("train", "sweep"))
             done = runs.call(program, *words, *stops)
             assert done.returncode == 0, (words, done.stderr)
+    if page == "configs":  # Its last program loads what its commands have exported.
+        exec(_blocks(page, "python")[-1], names := {})
+        assert names["load"]("runs/model")(data.load("digits").test.take([0])["inputs"]).size == 10
 
 
 @pytest.mark.slow

@@ -23,11 +23,16 @@ COMMON = """Common options:
   --config.engine=host                   How nodes run: spmd, host, async or peers
   --config.seed=1                        The seed of weights and data order
 """
+_ELSEWHERE = "jaxdec train --help lists the recipes for --config, and all fields of a config."
 
 
 def show(doc: str) -> None:
-    """Prints the help text, through a pager on a terminal."""
-    pydoc.pager(text(doc, width=min(shutil.get_terminal_size().columns, 120)))
+    """Prints the help text, through a pager on a terminal. Commands that train list all fields."""
+    width = min(shutil.get_terminal_size().columns, 120)
+    if "--workdir" in doc.partition("\n\n")[0]:
+        pydoc.pager(text(doc, width))
+    else:
+        pydoc.pager("\n".join(_paragraphs(f"{doc.strip()}\n\n{_ELSEWHERE}", width)))
 
 
 def text(doc: str, width: int = 80) -> str:
@@ -40,7 +45,7 @@ def text(doc: str, width: int = 80) -> str:
     titles = [(name, recipes.title(path)) for name, path in recipes.files().items()]
     described = fields.described()
     own = [field for field in described if "." not in field.name and not _is_group(field)]
-    summary, *details = (f"{textwrap.fill(each, width)}\n" for each in doc.strip().split("\n\n"))
+    summary, *details = _paragraphs(doc, width)
     lines = [
         summary,
         *([COMMON] if "--workdir" in summary else []),
@@ -56,6 +61,12 @@ def text(doc: str, width: int = 80) -> str:
         lines += ["", *textwrap.wrap(f"{group.name}: {group.meaning}", width)]
         lines += _table([(_assigned(field), field.meaning) for field in members], width)
     return "\n".join(lines) + "\n"
+
+
+def _paragraphs(doc: str, width: int) -> Iterator[str]:
+    """Yields the paragraphs of `doc`. Those that are not indented are wrapped anew."""
+    for each in doc.strip().split("\n\n"):
+        yield f"{each if each.startswith(' ') else textwrap.fill(each, width)}\n"
 
 
 def _is_group(field: fields.Field) -> bool:

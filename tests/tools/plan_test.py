@@ -233,3 +233,32 @@ def test_plan_and_audit_agree_on_a_measured_compute_time(tmp_path):
     [own] = [each for each in plan["options"] if each["is_own"]]
     assert own["speedup"][0] == pytest.approx(speedup, rel=0.01)
     assert plan["verdict"] in done.stdout
+
+
+@pytest.mark.slow
+def test_a_target_gives_the_plan_of_its_profile_and_the_header_has_its_rate(tmp_path):
+    flags = "--config=quickstart", "--config.model.hidden=(256,)", "--compute_seconds=0.3"
+    profile = profile_of(2, between=Link(1e9, 1e-5), inside=Link(300e9, 1e-5))
+    dataclasses.replace(profile, model=Model("mlp", BYTES)).save(tmp_path / "profile")
+    said, plans = [], []
+    for cluster in (["--target=cuda:a100:2x2"], [f"--profile={tmp_path}/profile", "--nodes=4"]):
+        done = runs.call("plan", *flags, *cluster, "--link=1Mbit/s", f"--json={tmp_path}/plan")
+        said.append(done.stdout)
+        plans.append(json.loads((tmp_path / "plan").read_text())["plans"][0]["options"])
+    assert plans[0] == plans[1]
+    assert "adds --config.batch_size=64 --config.nodes=4\ncuda:a100:2x2: mlp" in said[0]
+    assert said[1].startswith("mlp, engine spmd, 0.001 Gbit/s per 2 devices")
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ([], "pass either the hardware"),
+        (["--target=cpu:4", "--profile=a.json"], "pass either the hardware"),
+        (["--target=cuda:rtx4090:4x1"], "--config.mesh.data=1 --config.accumulate=5"),
+    ],
+)
+def test_a_plan_needs_one_cluster_that_suits_the_config(flags, message):
+    done = runs.call("plan", "--config=gpt2_small:fast", *flags)
+    assert done.returncode == 2
+    assert message in done.stderr

@@ -364,7 +364,7 @@ def test_the_command_plans(tmp_path):
     flags += [f"--json={tmp_path / 'plan.json'}", f"--audit={audit}"]
     done = runs.call("plan", *flags, "--set", "bandwidth=1Gbit/s", "latency=0", "engine=spmd")
     assert done.returncode == 0, done.stderr
-    assert "note: the profile was written by hand" in done.stdout
+    assert "note: these predictions are not calibrated" in done.stdout
     plan = json.loads((tmp_path / "plan.json").read_text())
     assert plan["profile"]["between"]["bandwidth"] == 125e6
     assert plan["profile"]["hidden"] == 0.5

@@ -15,7 +15,7 @@ from configs import gpt2_small, quickstart
 from jaxdec.distributed import autotuning, hosts
 from jaxdec.errors import ConfigError
 from jaxdec.tools import verdict
-from jaxdec.tools.audit import build_for, targets
+from jaxdec.tools.audit import build_for, fitted, targets
 from jaxdec.tools.launch import job_shape
 from jaxdec.tools.runtime import profile
 from jaxdec.tools.runtime.plan import for_config
@@ -155,3 +155,16 @@ def test_a_second_stream_orders_the_launches_of_nccl(backend, given, expected, m
     monkeypatch.setattr(jax, "default_backend", lambda: backend)
     streams.choose("gpu", nodes=2, devices=4, disabled=())
     assert os.environ.get(ORDER) == expected
+
+
+@pytest.mark.parametrize(("count", "accumulate"), [(2, 10), (3, 8), (4, 5)])
+def test_the_recipe_for_workstations_keeps_its_batch_on_fewer_hosts(count, accumulate):
+    target = targets.described(f"cuda:rtx4090:{count}x1")
+    config = fitted(gpt2_small.get_config("workstations"), target)
+    settings, _ = validate(config, abstract=True)
+    assert (settings.nodes, settings.batch_size, settings.accumulate) == (count, 480, accumulate)
+
+
+def test_the_recipe_for_ethernet_is_what_the_verdict_recommends_for_gossip_in_int2():
+    summed = variants.changed(FAST, wire_dtype="int2", algorithm={"b2": 0.95})
+    assert variants.flags(variants.with_scaling(summed), gpt2_small.get_config("ethernet")) == ()

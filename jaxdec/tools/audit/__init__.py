@@ -29,8 +29,8 @@ from jaxdec.tools.audit.schedule import Prediction, Schedule, predict, read
 from jaxdec.tools.audit.targets import Target
 from jaxdec.topology import Topology, complete
 from jaxdec.training.build import build
-from jaxdec.training.configuration import automatic, factories, spanning
-from jaxdec.training.configuration.settings import resolve
+from jaxdec.training.configuration import automatic, elastic, factories, spanning
+from jaxdec.training.configuration.settings import resolve, resolve_mesh
 from jaxdec.training.configuration.variants import with_allreduce
 from jaxdec.training.optimizer.algorithm import Factory
 from jaxdec.training.reporting.throughput import model_flops
@@ -156,6 +156,7 @@ def audit(
     """
     if engine_table.row(config.engine).uses_hub:
         return _audit_peer(config, target, all_stages)
+    config = fitted(config, target)
     run = build_for(config, target)
     if spans := spans_hosts(config, target):
         warn(spans)
@@ -253,6 +254,15 @@ def build_for(
     config.lift = "mesh"
     host_of = dict(zip(target.devices, target.hosts, strict=True))
     return build(config, task, optimizer, abstract=True, devices=target.devices, host_of=host_of)
+
+
+def fitted(config: ConfigDict, target: Target) -> ConfigDict:
+    """Returns the config with the nodes and microbatches that it has on `target`, if elastic."""
+    nodes = len(target.hosts) // resolve_mesh(config).devices_per_node
+    if not (config.elastic and nodes and len(target.hosts) > 1):
+        return config
+    resize = elastic.with_more_microbatches if nodes < config.nodes else elastic.with_nodes
+    return resize(config, nodes)
 
 
 def spans_hosts(config: ConfigDict, target: Target) -> str | None:

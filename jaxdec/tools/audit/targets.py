@@ -7,6 +7,7 @@ and "cpu:8" is eight CPU devices that each count as a host.
 import contextlib
 import dataclasses
 import importlib.util
+import math
 import os
 import re
 from collections.abc import Sequence
@@ -62,6 +63,7 @@ class Chip:
       latency: the latency of a message in seconds.
       gpu: further properties that XLA needs to compile for a GPU, such as its core count.
       memory: the device memory in bytes, or None if it is unknown.
+      name: the kind of device, as JAX calls it.
     """
 
     flops: float
@@ -71,6 +73,7 @@ class Chip:
     latency: float = 10e-6
     gpu: dict[str, Any] | None = None
     memory: int | None = None
+    name: str = "cpu"
 
     @property
     def leaving_rate(self) -> float:
@@ -140,7 +143,7 @@ def _gpu(name: str, memory: float, memory_rate: float, link: float, network: flo
 def _chip(name: str, memory: float, memory_rate: float, link: float) -> Chip:
     peak = flops.peak(name, "bfloat16")
     assert peak is not None
-    return Chip(peak, memory_rate, link, None, memory=int(memory))
+    return Chip(peak, memory_rate, link, None, memory=int(memory), name=name)
 
 
 CHIPS = {
@@ -231,9 +234,19 @@ def find(name: str) -> Target:
     Raises:
       ConfigError: the target is unknown, or its compiler plugin is not installed.
     """
+    target = described(name)
+    return {"cpu": _cpu, "cuda": _cuda, "tpu": _tpu}[target.platform](target)
+
+
+def described(name: str) -> Target:
+    """Like `find`, but needs no compiler, and so has no `devices`. Each TPU chip is a host.
+
+    >>> described("cuda:a100:2x2").hosts
+    (0, 0, 1, 1)
+    """
     platform, *rest = name.split(":")
     if platform == "cpu" and len(rest) == 1 and rest[0].isdigit() and int(rest[0]) > 0:
-        return _cpu(name, int(rest[0]))
+        return Target(name, platform, CPU, (), tuple(range(int(rest[0]))))
     if platform not in CHIPS or len(rest) != 2:
         raise ConfigError(
             f"--target={name} is unknown; use cuda:h100:HOSTSxDEVICES, cuda:a100:2x8, "
@@ -246,50 +259,53 @@ def find(name: str) -> Target:
     if not re.fullmatch(r"[1-9]\d*(x[1-9]\d*)+", shape):
         raise ConfigError(f"--target={name}: {shape!r} is not a valid shape; use one such as 2x8")
     sizes = [int(size) for size in shape.split("x")]
-    return (_cuda if platform == "cuda" else _tpu)(name, CHIPS[platform][kind], kind, sizes)
+    if platform == "cuda" and len(sizes) != 2:
+        raise ConfigError(
+            f"--target={name} needs two sizes; use cuda:{kind}:HOSTSxDEVICES, such as 2x8"
+        )
+    each = sizes[1] if platform == "cuda" else 1
+    hosts = tuple(i // each for i in range(math.prod(sizes)))
+    return Target(name, platform, CHIPS[platform][kind], (), hosts)
 
 
-def _cpu(name: str, count: int) -> Target:
+def _cpu(target: Target) -> Target:
+    count = len(target.hosts)
     jax.config.update("jax_platforms", "cpu")
     with contextlib.suppress(RuntimeError):  # raised if JAX is already initialized
         jax.config.update("jax_num_cpu_devices", count)
     devices = jax.devices("cpu")[:count]
     if len(devices) < count:
         raise ConfigError(
-            f"--target={name}: JAX was started with {len(devices)} CPU devices; set "
+            f"--target={target.name}: JAX was started with {len(devices)} CPU devices; set "
             f"JAX_NUM_CPU_DEVICES={count}"
         )
-    return Target(name, "cpu", CPU, devices, tuple(range(count)))
+    return dataclasses.replace(target, devices=devices)
 
 
-def _cuda(name: str, chip: Chip, kind: str, sizes: list[int]) -> Target:
-    if len(sizes) != 2:
-        raise ConfigError(
-            f"--target={name} needs two sizes; use cuda:{kind}:HOSTSxDEVICES, such as 2x8"
-        )
+def _cuda(target: Target) -> Target:
     os.environ["JAX_SKIP_CUDA_CONSTRAINTS_CHECK"] = "1"
-    hosts, each = sizes
+    chip, hosts, each = target.chip, len(set(target.hosts)), target.hosts.count(0)
     assert chip.gpu is not None
     found = _abstract_devices(
-        name,
+        target.name,
         platform="cuda",
         target_config=GPU_DESCRIPTION.format(
             memory=chip.memory, memory_rate=chip.memory_rate, **chip.gpu
         ),
         topology=f"{hosts}x1x{each}",  # XLA treats each GPU host as a slice
     )
-    return Target(name, "cuda", chip, found, tuple(i // each for i in range(len(found))))
+    return dataclasses.replace(target, devices=found)
 
 
-def _tpu(name: str, chip: Chip, kind: str, sizes: list[int]) -> Target:
+def _tpu(target: Target) -> Target:
+    _, kind, shape = target.name.split(":")
     # These settings stop libtpu from querying a metadata server or warning about its absence.
     os.environ["TPU_SKIP_MDS_QUERY"] = "1"
     os.environ["ALLOW_MULTIPLE_LIBTPU_LOAD"] = "1"  # safe, since no device is opened
     for variable, value in (("ACCELERATOR_TYPE", f"{kind}-1"), ("WORKER_HOSTNAMES", "localhost")):
         os.environ.setdefault(f"TPU_{variable}", value)
-    shape = "x".join(map(str, sizes))
-    found = _abstract_devices(name, platform="tpu", topology_name=f"{kind}:{shape}")
-    return Target(name, "tpu", chip, found, tuple(device.process_index for device in found))
+    found = _abstract_devices(target.name, platform="tpu", topology_name=f"{kind}:{shape}")
+    return dataclasses.replace(target, devices=found, hosts=tuple(x.process_index for x in found))
 
 
 def _abstract_devices(name: str, *, platform: str, **fields: str) -> Sequence[jax.Device]:

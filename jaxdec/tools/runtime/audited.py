@@ -1,5 +1,6 @@
 """Gives the runtime model the overlap, compute time and links of an audit."""
 
+import dataclasses
 import math
 from typing import Any
 
@@ -42,20 +43,32 @@ def scheduled(load: Load, results: Results) -> Load:
     )
 
 
-def plan(run: Run, target: Target, results: Results) -> dict[str, Any]:
-    """Returns what `jaxdec plan --audit` would write for a profile of the target."""
-    chip, nodes = target.chip, run.settings.nodes
-    links = len(set(target.hosts)) if chip.network_rate else len(target.devices)
+def profile_of(target: Target, nodes: int, model: Model) -> Profile:
+    """Returns the profile of a target that holds `nodes` nodes. Its compute time is unknown."""
+    chip = target.chip
+    links = len(set(target.hosts)) if chip.network_rate else len(target.hosts)
     hosts = math.gcd(links, nodes)  # Hosts that share a node count as one, with all their links.
-    profile = Profile(
+    return Profile(
         machine=target.name,
         engine="serial" if target.platform == "cpu" else "spmd",
-        model=Model(run.model_name, run.model.bytes),
-        compute=Compute(compute_seconds(results), source="from the audit"),
+        model=model,
+        compute=Compute(),
         between=Link(chip.leaving_rate * links / hosts, chip.latency),
-        hidden=hidden(results),
         inside=Link(chip.link_rate, chip.latency),
-        devices=nodes // hosts * run.settings.mesh.devices_per_node,
+        devices=len(target.hosts) // hosts,
+        device=chip.name,
+    )
+
+
+def plan(run: Run, target: Target, results: Results) -> dict[str, Any]:
+    """Returns what `jaxdec plan --audit` would write for a profile of the target."""
+    nodes, shared = run.settings.nodes, run.placement.nodes_per_device
+    profile = profile_of(target, nodes, Model(run.model_name, run.model.bytes))
+    profile = dataclasses.replace(
+        profile,
+        compute=Compute(compute_seconds(results), source="from the audit"),
+        hidden=hidden(results),
+        devices=profile.devices * shared,
     )
     load = scheduled(load_of(run.config, profile), results)
     return report.plan_json(profile, nodes, options(profile, run.config, load, nodes, draws=1))

@@ -1,19 +1,24 @@
-"""Predicts which method reaches a loss first: jaxdec plan --profile=FILE --config=NAME.
+"""Predicts which method reaches a loss first, without the hardware and without compiling.
 
-The profile is a JSON file of compute times and link speeds. Create it with `jaxdec calibrate`, or
-write it as jaxdec/tools/runtime/profile.py describes.
+  jaxdec plan --config=gpt2_small:fast --target=cuda:a100:4x4 --link=25Gbit/s
 
-`--nodes=8,16,32` plans for several cluster sizes, with the same batch size per node.
-`--set bandwidth=25Gbit/s compute_std=0.2` overrides fields of the profile.
-`--set device=RTX4090` also replaces its compute time, and the link within a host.
-`--audit=FILE` names a file from `jaxdec audit --json`, which says how much of the computation
-overlaps with gossip and with all-reduce. The default is full overlap for gossip.
+  --target=cuda:KIND:HOSTSxDEVICES  The hardware, as for jaxdec audit
+  --profile=FILE                    Or a profile, which jaxdec calibrate writes
+  --link=25Gbit/s                   The rate of each host's network interface
+  --compute_seconds=0.18            A step's measured computation
+  --nodes=8,16,32                   Cluster sizes, with the same batch per node
+  --set compute_std=0.2 device=L4   Other fields of the profile
+  --audit=FILE                      The overlap from jaxdec audit --json=FILE
+  --json=FILE                       Writes the full results
+  --png=FILE.png                    Plots the speed-up against the link rate
 
-If config.local_steps is set, nodes take several steps between synchronizations. The command then
-also compares different numbers of such steps, and different dtypes for the data sent. It
-says whether DiLoCo, gossip or sparse updates suit the link and the number of nodes. For peers, it
-predicts the choice of local_steps="auto". `--set bandwidth=20Mbit/s downlink=100Mbit/s` gives them
-a home link.
+KIND is t4, v100, a40, l4, a100, h100, b200, rtx3090, rtx4090, rtx5090 or a6000. Unless it was
+measured, a step runs at 45 % of the device's peak. Without --audit, gossip overlaps fully.
+jaxdec/tools/runtime/profile.py describes the fields of a profile.
+
+If config.local_steps is set, the command compares numbers of local steps and formats of messages,
+and says whether DiLoCo, gossip or sparse updates suit the link. For peers, it predicts the choice
+of local_steps="auto". `--link=20Mbit/s --set downlink=100Mbit/s` gives them a home link.
 """
 
 import dataclasses
@@ -29,11 +34,12 @@ from ml_collections import ConfigDict
 
 from jaxdec.errors import ConfigError, warn
 from jaxdec.tools import command
+from jaxdec.tools.audit import fitted, spans_hosts, targets
 from jaxdec.tools.runtime import advice, audited, report, spmd
 from jaxdec.tools.runtime.options import load_of, options
-from jaxdec.tools.runtime.profile import ENGINES, Profile, load
+from jaxdec.tools.runtime.profile import ENGINES, Model, Profile, changed, load
 from jaxdec.topology import complete, text_files
-from jaxdec.training.build import build
+from jaxdec.training.build import build, objective_of
 from jaxdec.training.configuration import factories, spanning, variants
 from jaxdec.training.configuration.settings import resolve_mesh
 from jaxdec.training.console import screen
@@ -44,7 +50,12 @@ PROFILE = flags.DEFINE_string("profile", None, "The JSON profile of the cluster 
 NODES = flags.DEFINE_list("nodes", None, "Numbers of nodes to plan for; defaults to config.nodes.")
 SET = flags.DEFINE_multi_string("set", [], "Fields of the profile to change, NAME=VALUE.")
 AUDIT = flags.DEFINE_string("audit", None, "The output of jaxdec audit --json for this config.")
-# `jaxdec audit` defines this flag too, and a program may import both.
+# `jaxdec audit` defines the next four flags too, and a program may import both.
+TARGET = flags.DEFINE_string("target", None, "The hardware to plan for.", allow_override=True)
+LINK = flags.DEFINE_string("link", None, "The rate of a host's link.", allow_override=True)
+COMPUTE = flags.DEFINE_float(
+    "compute_seconds", None, "The measured compute time of a step.", allow_override=True
+)
 JSON = flags.DEFINE_string(
     "json", None, "Writes the full results to this JSON file.", allow_override=True
 )
@@ -124,34 +135,77 @@ def for_config(profile: Profile, config: ConfigDict, audit: audited.Results | No
     return dataclasses.replace(profile, compute=compute)
 
 
+def _changes() -> dict[str, str]:
+    """Returns the fields of the profile that the flags override."""
+    changes = dict(each.partition("=")[::2] for each in SET.value)
+    if COMPUTE.value is not None:
+        changes = {"compute.mean": str(COMPUTE.value), "compute.source": "as measured"} | changes
+    if changes.keys() & {"compute.mean", "compute_mean"}:  # It is meant for this config.
+        changes = {"batch": "null", "compute.source": "from --set"} | changes
+    if AUDIT.value is not None:
+        changes = {"hidden": str(hidden(pathlib.Path(AUDIT.value)))} | changes
+    return changes
+
+
+def _from_file(config: ConfigDict) -> tuple[ConfigDict, Profile, str | None]:
+    """Returns the config, the profile in --profile, and a warning if a node spans its hosts."""
+    per_node, changes = resolve_mesh(config).devices_per_node, _changes()
+    if LINK.value is not None:
+        changes = {"bandwidth": f"{targets.rate('--link', LINK.value):f}B/s"} | changes
+    profile = load(pathlib.Path(str(PROFILE.value)), changes, per_node)
+    hosts = math.ceil(config.nodes * per_node / profile.devices)
+    return config, profile, spanning.problem(config, [profile.devices] * hosts)
+
+
+def _from_target(config: ConfigDict) -> tuple[ConfigDict, Profile, str | None]:
+    """Like `_from_file`, for --target. The returned config has the nodes that fill the target."""
+    target = targets.described(str(TARGET.value)).measured(LINK.value, COMPUTE.value)
+    per_node, spans = resolve_mesh(config).devices_per_node, spans_hosts(config, target)
+    nodes, rest = divmod(len(target.hosts), per_node)
+    if rest or nodes < 2:
+        raise ConfigError(
+            f"the {len(target.hosts)} devices of --target={target.name} do not form several nodes "
+            f"of {per_node} each; {spans or 'name more devices, or change config.mesh'}"
+        )
+    if config.elastic:
+        config = fitted(config, target)
+    elif nodes != config.nodes:
+        given, config = config, variants.resized(config, nodes)
+        added = " ".join(variants.flags(given, config))
+        screen().print(f"note: to fill the target, this plan adds {added}", soft_wrap=True)
+    name, objective = objective_of(config)
+    profile = audited.profile_of(target, nodes, Model(name, objective.pure.bytes))
+    return config, changed(profile, _changes()), spans
+
+
 def main(_: Sequence[str]) -> None:
-    """Prints the ranked step times. Exits with 2 if --profile, --config or --nodes is invalid."""
+    """Prints the ranked step times. Exits with 2 if the config or a flag is invalid."""
     with command.failures():
+        if (TARGET.value is None) == (PROFILE.value is None):
+            raise ConfigError(
+                "pass either the hardware, as in --target=cuda:a100:4x4 --link=25Gbit/s, or "
+                "--profile=FILE"
+            )
         json_file, picture = command.output(JSON), command.output(PNG, ".png")
-        changes = dict(each.partition("=")[::2] for each in SET.value)
-        if changes.keys() & {"compute.mean", "compute_mean"}:  # It is meant for this config.
-            changes = {"batch": "null", "compute.source": "from --set"} | changes
+        describe = _from_file if TARGET.value is None else _from_target
+        config, profile, spans = describe(command.CONFIG.value)
         audit = None
         if AUDIT.value is not None:
-            changes = {"hidden": str(hidden(pathlib.Path(AUDIT.value)))} | changes
             audit = json.loads(text_files.read(pathlib.Path(AUDIT.value)))
-        config = command.CONFIG.value
-        per_node = resolve_mesh(config).devices_per_node
-        profile = load(pathlib.Path(str(PROFILE.value)), changes, per_node)
-        if AUDIT.value is not None and "step" not in ENGINES[profile.engine]:
-            raise ConfigError(
-                f"--audit={AUDIT.value} applies to engine='spmd', but the profile has "
-                f"{profile.engine!r}; remove --audit, or add --set engine=spmd"
-            )
+            if "step" not in ENGINES[profile.engine]:
+                raise ConfigError(
+                    f"--audit={AUDIT.value} applies to engine='spmd', but the profile has "
+                    f"{profile.engine!r}; remove --audit, or add --set engine=spmd"
+                )
         nodes = numbers(NODES.value or [str(config.nodes)])
         sent = load_of(config, profile)
         if audit is not None:
             sent = audited.scheduled(sent, audit)
         profile = for_config(profile, config, audit)
         console = screen()
-        console.print(f"{profile.machine}: {profile.model.name}, engine {profile.engine}")
-        hosts = math.ceil(config.nodes * sent.devices_per_node / profile.devices)
-        if spans := spanning.problem(config, [profile.devices] * hosts):
+        is_changed = bool(SET.value or (PROFILE.value and LINK.value))
+        console.print(report.header(profile, is_changed), soft_wrap=True)
+        if spans:
             warn(spans)
         network = sent.network(profile)
         plans = {}
@@ -186,7 +240,7 @@ def main(_: Sequence[str]) -> None:
 def start() -> None:
     """Parses the command line and runs `jaxdec plan`."""
     sys.argv = separated(sys.argv)
-    command.start(main, str(__doc__), (command.CONFIG, PROFILE))
+    command.start(main, str(__doc__), (command.CONFIG,))
 
 
 if __name__ == "__main__":

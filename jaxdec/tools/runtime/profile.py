@@ -177,7 +177,20 @@ def load(path: pathlib.Path, changes: Mapping[str, str] | None = None, devices: 
             f"profile {path}: version={data.get('version')!r} is not {VERSION}, the only "
             "supported version; create a new profile with jaxdec calibrate"
         )
-    changes = changes or {}
+    profile = _with_changes(data, changes or {}, f"profile {path}: ")
+    return profile if "devices" in data else dataclasses.replace(profile, devices=devices)
+
+
+def changed(profile: Profile, changes: Mapping[str, str]) -> Profile:
+    """Returns a copy of a profile with the overrides that `load` takes."""
+    data = json.loads(json.dumps(dataclasses.asdict(profile)))
+    if not profile.compute.mean:
+        del data["compute"]["mean"]
+    return _with_changes(data, changes, "--set ")
+
+
+def _with_changes(data: dict[str, Any], changes: Mapping[str, str], where: str) -> Profile:
+    """Applies `changes` to a profile's JSON in place, and validates the result."""
     _set_device(data, _parsed(changes.get("device", "null")) or data.get("device"))
     for name, value in changes.items():
         *blocks, field = _field_path(name)
@@ -188,13 +201,12 @@ def load(path: pathlib.Path, changes: Mapping[str, str] | None = None, devices: 
             block = block[each]
             if not isinstance(block, dict):
                 raise ConfigError(
-                    f"profile {path}: {each}={block!r} is not a JSON object, so {name} "
-                    "cannot be set"
+                    f"{where}{each}={block!r} is not a JSON object, so {name} cannot be set"
                 )
         block[field] = _parsed(value)
-    profile = _read(Profile, {"compute": {}} | data, f"profile {path}: ")
-    _check(profile, f"profile {path}: ")
-    return dataclasses.replace(profile, devices=devices) if "devices" not in data else profile
+    profile = _read(Profile, {"compute": {}} | data, where)
+    _check(profile, where)
+    return profile
 
 
 def _set_device(data: dict[str, Any], device: object) -> None:

@@ -26,6 +26,16 @@ SPANS_HOSTS = (
 )
 
 
+def header(profile: Profile, is_changed: bool) -> str:
+    """Says what a plan is for. The description of a profile that `is_changed` may be outdated."""
+    rate = f"{profile.between.bandwidth * profile.nics * 8 / 1e9:.4g} Gbit/s"
+    if profile.downlink is not None:
+        rate += f" up and {profile.downlink * 8 / 1e9:.4g} down"
+    sharing = "device" if profile.devices == 1 else f"{profile.devices} devices"
+    text = f"{profile.model.name}, engine {profile.engine}, {rate} per {sharing}"
+    return text if is_changed else f"{profile.machine}: {text}"
+
+
 def table(nodes: int, devices: int, found: Sequence[Option]) -> Table:
     """Returns a table of the ranked training methods in `found`, with their predicted step times.
 
@@ -33,8 +43,9 @@ def table(nodes: int, devices: int, found: Sequence[Option]) -> Table:
     """
     title = f"{nodes} nodes"
     caption = (
-        "speed-up: of a step, relative to all-reduce in bfloat16; mixing: the fraction of the "
-        "consensus distance that remains after one exchange"
+        "speed-up: of a step, relative to all-reduce in bfloat16; MB/NIC: sent per step; mixing: "
+        "the share of the consensus distance that a round leaves, as a geometric mean over the "
+        "graph's period"
     )
     if nodes > devices > 1:
         title += f" on {nodes // devices} hosts"
@@ -100,7 +111,7 @@ def warnings(profile: Profile, nodes: Sequence[int]) -> list[str]:
     """
     calibration = profile.calibration
     if calibration is None:
-        return ["the profile was written by hand, so these predictions are not calibrated"]
+        return ["these predictions are not calibrated; jaxdec calibrate measures your cluster"]
     found = []
     for name, asked, (least, most) in (
         ("nodes", max(nodes), calibration.nodes),

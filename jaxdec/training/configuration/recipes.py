@@ -5,6 +5,7 @@ import os
 import pathlib
 
 from jaxdec import errors
+from jaxdec.training.tasks import own_imports
 
 _PACKAGE = pathlib.Path(__file__).parents[2]
 
@@ -29,6 +30,8 @@ def files() -> dict[str, pathlib.Path]:
 def find(config: str) -> str:
     """Resolves the value of `--config` to a file path, keeping any `:argument` suffix.
 
+    The file can then import the modules beside it.
+
     Args:
       config: The path of a config file or the name of a recipe.
 
@@ -45,6 +48,7 @@ def find(config: str) -> str:
     name, colon, argument = config.partition(":")
     if pathlib.Path(name).is_file():
         _check_variant(config, pathlib.Path(name))
+        own_imports.allow(name)
         return config
     if name.endswith(".py"):
         raise ValueError(f"--config={name} does not exist; check the path")
@@ -56,6 +60,7 @@ def find(config: str) -> str:
             f"{errors.suggestion(name, [*meant, *found])}"
         )
     _check_variant(config, found[name])
+    own_imports.allow(found[name])
     return f"{found[name]}{colon}{argument}"
 
 

@@ -426,6 +426,9 @@ def history_of(records: Iterable[Mapping[str, Any]]) -> dict[str, dict[int, Any]
     return history
 
 
+_EXPLAINED = {"lift": "execution mode (lift)", "executables": "compiled steps (executables)"}
+
+
 def summary_table(summary: Mapping[str, Any]) -> Table:
     """Formats a run's summary as a table."""
     table = Table(show_header=False, title="summary", title_justify="left")
@@ -435,5 +438,5 @@ def summary_table(summary: Mapping[str, Any]) -> Table:
             value = f"{min(known):.4g} … {max(known):.4g} over {len(value)} nodes"
         elif isinstance(value, float):
             value = f"{value:,.4g}" if abs(value) < 1e5 else f"{value:,.0f}"
-        table.add_row(name, str(value))
+        table.add_row(_EXPLAINED.get(name, name), str(value))
     return table

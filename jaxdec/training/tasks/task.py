@@ -21,6 +21,7 @@ from jaxdec.algorithms import table
 from jaxdec.data import Dataset, Examples, synthetic
 from jaxdec.data.sources import EachNode
 from jaxdec.errors import ConfigError
+from jaxdec.training.tasks import own_imports
 
 # The value of `config.task.file` for a run of `fit`, whose task is not defined by a file.
 OBJECTS = "jaxdec.fit"
@@ -224,6 +225,8 @@ def _read(path: str) -> str:
 
 def _module(path: str, source: str) -> types.ModuleType:
     """Executes the source of a config file and returns it as a module."""
+    if path != _UNNAMED:
+        own_imports.allow(path)
     module = types.ModuleType(pathlib.Path(path).stem)
     module.__file__ = str(pathlib.Path(path).absolute())
     try:

@@ -64,6 +64,8 @@ def _small(config):
         fields |= {"nodes": 4}
     if config.topology.local:
         fields |= {"topology.local": 1}
+    if config.elastic:  # It takes a node for each device.
+        fields |= {"batch_size": 2 * jax.device_count()}
     if config.accumulate > 1:
         fields |= {"accumulate": 2}
     if config.local_steps:
@@ -104,6 +106,7 @@ def test_the_variants_are_found():
     "adpsgd_imagenet",
     "adpsgd_cifar10",
     "gpt2_small",
+    "gpt2_small:ethernet",
     "cifar10:vgg16",
     "adpsgd_fashion_mnist",
     "cifar10:resnet20",
