@@ -97,7 +97,8 @@ def fit(
         training examples, which minimizes the loss of the pooled data.
       algorithm: If `optimizer` names an algorithm, pass a dict of its hyperparameters here. If
         `optimizer` is an optax transform, pass "allreduce" to apply it to the mean gradient of all
-        nodes, without gossip.
+        nodes, without gossip. With `dict(name="allreduce", delayed=True)`, that mean is one step
+        late, as in `algorithms.delayed_allreduce`.
       local_steps: The number of steps that each node takes between model exchanges, for slow
         networks. If set, `optimizer` runs without communication, and `outer` combines the nodes.
         With "auto", peers measure their steps and links to choose it, `delay`, `fragments` and the

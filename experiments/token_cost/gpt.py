@@ -10,6 +10,7 @@ import os
 import pathlib
 import sysconfig
 from collections.abc import Callable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -52,15 +53,19 @@ def sweep(add: Callable[..., None]) -> None:
 
 
 def task(config: ConfigDict) -> jaxdec.Task:
-    vector, unravel = ravel_pytree(_matrices(config.model.width, config.seed))
+    return task_of(*ravel_pytree(matrices(config.model.width, config.seed)))
 
-    def loss(vector: jax.Array, rows: jax.Array) -> jax.Array:
-        logits = _logits(unravel(vector), rows[:, :-1].ravel())
+
+def task_of(model: Any, unravel: Callable[[Any], list[jax.Array]]) -> jaxdec.Task:
+    """Returns the task for a model from which `unravel` gets the matrices."""
+
+    def loss(model: Any, rows: jax.Array) -> jax.Array:
+        logits = _logits(unravel(model), rows[:, :-1].ravel())
         targets = jax.nn.one_hot(rows[:, 1:].ravel(), VOCABULARY)
         return jnp.mean(jax.nn.logsumexp(logits, axis=1) - jnp.sum(targets * logits, axis=1))
 
     rows = _rows()
-    return jaxdec.Task(vector, loss, train=rows[TEST_ROWS:], test=rows[:TEST_ROWS])
+    return jaxdec.Task(model, loss, train=rows[TEST_ROWS:], test=rows[:TEST_ROWS])
 
 
 @functools.cache
@@ -73,7 +78,7 @@ def _rows() -> np.ndarray:
     return np.random.default_rng(0).permutation(rows).astype(np.int32)
 
 
-def _matrices(width: int, seed: int) -> list[np.ndarray]:
+def matrices(width: int, seed: int) -> list[np.ndarray]:
     """Returns the embedding, the block's six matrices, and the output layer."""
     rng = np.random.default_rng(seed)
 

@@ -64,6 +64,25 @@ LAYOUTS |= {
     for nodes in (4, 16, 64)
     for name, fields in OPTIONS.items()
 }
+
+
+def delayed(nodes: int) -> str:
+    """Names the delayed all-reduce in int4."""
+    return f"{nodes} nodes, delayed all-reduce in int4"
+
+
+LAYOUTS |= {
+    delayed(nodes): ALLREDUCE_ADAM
+    | {"nodes": nodes, "wire_dtype": "int4", "algorithm.delayed": True}
+    for nodes in (4, 16, 64)
+}
+MUON_GOSSIP = "16 nodes, gossip in int2 with momentum"
+_MUON = {"algorithm.name": "muon_adamw"}
+MUON_LAYOUTS: dict[str, dict[str, Any]] = {
+    ALL_REDUCE: _MUON | {"nodes": 1},
+    MUON_GOSSIP: _MUON | {"nodes": 16, "wire_dtype": "int2", "gossip_momentum": 0.95},
+    delayed(16): {"algorithm.name": "delayed_muon", "nodes": 16, "wire_dtype": "int4"},
+}
 # Other layouts that are not tuned have all-reduce's setting.
 TUNED_AS = {FOUR_INT2: FOUR}
 
@@ -89,9 +108,14 @@ class Scale(NamedTuple):
     seeds: tuple[int, ...] = SEEDS
     config: str = "gpt.py"
     searches: bool = True  # Otherwise the layouts keep the settings of `starts`.
+    layouts: dict[str, dict[str, Any]] = LAYOUTS
+    folder: pathlib.Path = HERE  # Runs in one folder are from one kind of machine.
 
 
 MAIN = "248,064 parameters, 4,800 steps"
+SHORT = "61,440 parameters, 1,200 steps"
+LARGE_BATCHES = "61,440 parameters, 600 steps of 512 rows"
+BUILT_IN = "the built-in GPT, 5,000 steps"
 BASE = "61,440 parameters, 20 tokens each"
 SCALES = {
     MAIN: Scale(
@@ -101,7 +125,7 @@ SCALES = {
         {ALL_REDUCE: (0.004, 0.1)},
         [untuned(nodes, x) for nodes in (4, 16) for x in OPTIONS],
     ),
-    "61,440 parameters, 1,200 steps": Scale(
+    SHORT: Scale(
         {"model.width": 64, "algorithm.b1": 0.9},
         1200,
         "algorithm.weight_decay",
@@ -110,7 +134,7 @@ SCALES = {
         (0.7, 0.5, 0.25),
         SEEDS[:1],
     ),
-    "61,440 parameters, 600 steps of 512 rows": Scale(
+    LARGE_BATCHES: Scale(
         {"model.width": 64, "algorithm.b1": 0.9, "batch_size": 512},
         600,
         "algorithm.weight_decay",
@@ -118,7 +142,7 @@ SCALES = {
         [untuned(16, x) for x in OPTIONS],
         seeds=SEEDS[:1],
     ),
-    "the built-in GPT, 5,000 steps": Scale(
+    BUILT_IN: Scale(
         {"model.layers": 4, "model.width": 64, "algorithm.b1": 0.9},
         5000,
         "algorithm.weight_decay",
@@ -147,6 +171,36 @@ SCALES = {
 }
 
 
+def with_delay(title: str) -> str:
+    """Names the scale that repeats another's all-reduce beside the delayed one."""
+    return f"{title}, with a delay"
+
+
+SCALES |= {
+    with_delay(title): SCALES[title]._replace(
+        starts={ALL_REDUCE: tuned},
+        others=list(map(delayed, nodes)),
+        shorter=SCALES[title].shorter[:1],
+        searches=False,
+        folder=HERE / "delayed",
+    )
+    for title, tuned, nodes in (
+        (MAIN, (0.004, 0.03), (16, 4)),
+        (SHORT, (0.01, 0.01), (16, 64)),
+        (LARGE_BATCHES, (0.016, 0.3), (16,)),
+        (BUILT_IN, (0.004, 0.03), (16,)),
+    )
+}
+MUON = "61,440 parameters, 1,200 steps of Muon"
+SCALES[MUON] = SCALES[SHORT]._replace(
+    others=[MUON_GOSSIP, delayed(16)],
+    shorter=(0.7, 0.5),
+    config="muon.py",
+    layouts=MUON_LAYOUTS,
+    folder=HERE / "delayed",
+)
+
+
 class Cell(NamedTuple):
     """A layout at a scale, trained for the fraction `length` of the scale's steps."""
 
@@ -168,7 +222,7 @@ class Cell(NamedTuple):
         scale = SCALES[self.scale]
         size = scale.fields | {"steps": round(self.length * scale.steps)}
         tuned = dict(zip(("algorithm.learning_rate", scale.tunes), setting, strict=True))
-        return LAYOUTS[self.layout] | size | tuned | {"seed": seed}
+        return scale.layouts[self.layout] | size | tuned | {"seed": seed}
 
     def tried(self, results: Results) -> dict[Setting, float]:
         """Returns the loss of each setting on the tuning seed."""
@@ -209,16 +263,16 @@ def cells(scale: str) -> list[Cell]:
     return [first, *shorter, *others, *(Cell(scale, x) for x in SCALES[scale].others)]
 
 
-def train(runs: list[dict[str, Any]], config: str = "gpt.py") -> None:
+def train(runs: list[dict[str, Any]], scale: Scale) -> None:
     """Trains the missing runs, and moves the row of each to results.jsonl when it has finished."""
-    results, folder = Results(HERE), HERE / "unfinished"
+    results, folder = Results(scale.folder), scale.folder / "unfinished"
     for run in (each for each in runs if each not in results):
-        flags = f"--config={HERE / config}", f"--workdir={folder}", "--together=1"
+        flags = f"--config={HERE / scale.config}", f"--workdir={folder}", "--together=1"
         variables = os.environ | {"TOKEN_COST_RUNS": json.dumps([run])}
         subprocess.run([sys.executable, "-m", "jaxdec", "sweep", *flags], env=variables, check=True)
         kept = "key", "overrides", "eval/loss", "consensus_distance", "bytes_sent_per_node"
         new = [{name: row[name] for name in kept} for row in rows.read(folder).values()]
-        rows.write(HERE, [*rows.read(HERE).values(), *new])
+        rows.write(scale.folder, [*rows.read(scale.folder).values(), *new])
         shutil.rmtree(folder)
 
 
@@ -316,12 +370,18 @@ def plot() -> Figure:
     return figure
 
 
+def measure(title: str) -> None:
+    """Tunes and trains what is missing at a scale."""
+    scale = SCALES[title]
+    tuned = [cell for cell in cells(title) if cell.is_tuned]
+    while runs := [run for cell in tuned for run in cell.to_try(Results(scale.folder))]:
+        train(runs, scale)
+    train([run for cell in cells(title) for run in cell.reported(Results(scale.folder))], scale)
+
+
 def main() -> None:
-    for title, scale in SCALES.items():
-        tuned = [cell for cell in cells(title) if cell.is_tuned]
-        while runs := [run for cell in tuned for run in cell.to_try(Results(HERE))]:
-            train(runs, scale.config)
-        train([run for cell in cells(title) for run in cell.reported(Results(HERE))], scale.config)
+    for title in SCALES:
+        measure(title)
     report(HERE, tables())
     plot().savefig(HERE / "time.png", dpi=130)
 

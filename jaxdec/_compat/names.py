@@ -191,6 +191,11 @@ MOVED: dict[str, str] = {
 
 # Old name: its current name in the same module, or the full path of its current definition.
 RENAMED: dict[str, str] = {
+    "algorithms.allreduce.FeedbackState": "algorithms.averaging.FeedbackState",
+    "algorithms.allreduce.bytes_reduced": "algorithms.averaging.bytes_reduced",
+    "algorithms.allreduce.divided_by_weight": "algorithms.averaging.divided_by_weight",
+    "algorithms.allreduce.is_rounded": "algorithms.averaging.is_rounded",
+    "algorithms.allreduce.summed": "algorithms.averaging.summed",
     "algorithms.stability.exact_radius": "topology.iteration.exact_radius",
     "algorithms.blocks.together": "gradient_barrier",
     "asynchronous.build.Taker": "GradientFn",

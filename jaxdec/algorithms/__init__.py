@@ -15,8 +15,9 @@ W is the mixing matrix of the step, γ the learning rate and β the momentum coe
 
 from jaxdec.algorithms import outer
 from jaxdec.algorithms.accumulated import scale_by_accumulated_adam
-from jaxdec.algorithms.allreduce import mean_gradients
+from jaxdec.algorithms.averaging import mean_gradients
 from jaxdec.algorithms.decentralize import decentralize
+from jaxdec.algorithms.delayed import delayed_allreduce
 from jaxdec.algorithms.local_updates import local_steps
 from jaxdec.algorithms.table import *  # noqa: F403  # every algorithm, by its name
 from jaxdec.algorithms.table import (
@@ -42,6 +43,7 @@ __all__ = [
     "bytes_sent",
     "decentralize",
     "default_of",
+    "delayed_allreduce",
     "having",
     "local_steps",
     "mean_gradients",

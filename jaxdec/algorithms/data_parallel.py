@@ -6,7 +6,7 @@ import jax
 import optax
 
 from jaxdec._typing import PyTree
-from jaxdec.algorithms.allreduce import FeedbackState, mean_gradients, summed
+from jaxdec.algorithms.averaging import FeedbackState, mean_gradients, summed
 from jaxdec.gossip import Gossip
 
 

@@ -10,7 +10,8 @@ import optax
 from jaxdec import errors
 from jaxdec.algorithms import linear
 from jaxdec.algorithms.adam import accumulated_adamw, decentralized_adamw
-from jaxdec.algorithms.allreduce import MOMENTUM, allreduce, bytes_reduced
+from jaxdec.algorithms.allreduce import MOMENTUM, allreduce
+from jaxdec.algorithms.averaging import bytes_reduced
 from jaxdec.algorithms.choco import choco
 from jaxdec.algorithms.d2_dmsgd import d2_dmsgd, exact_diffusion
 from jaxdec.algorithms.da_dmsgd import da_dmsgd

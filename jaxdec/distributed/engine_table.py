@@ -30,6 +30,7 @@ class Feature(enum.Enum):
     SKIPPED_BATCHES = "`skip_batches`"
     FEW_BITS = "gossip in `int2` or `int4` at every step"
     GOSSIP_MOMENTUM = "`gossip_momentum`"
+    DELAYED = "`algorithm.delayed`"
 
 
 def _lazy(path: str) -> Callable[..., Any]:
@@ -130,7 +131,7 @@ TABLE = {
         is_synchronous=True,
         features=_ALL
         - {Feature.HIERARCHY, Feature.NODE_COLLECTIVES, Feature.COLUMN_STOCHASTIC}
-        - {Feature.NODE_MASSES},
+        - {Feature.NODE_MASSES, Feature.DELAYED},
     ),
     "async": Engine(
         MPI,

@@ -8,24 +8,42 @@ SDP4Bit (arXiv 2410.15526) and LoCo (arXiv 2407.04480) are related.
 
 import functools
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax import lax
 
 from jaxdec._typing import PyTree
-from jaxdec.gossip import magnitudes, rows, slices, wire
+from jaxdec.gossip import magnitudes, rows, slices, stages, wire
 from jaxdec.gossip.gossip import Gossip, check_floating
 from jaxdec.gossip.packing import partition_leaves
 from jaxdec.gossip.rows import Arrays, Axes
-from jaxdec.xla import streams
+from jaxdec.xla import overlap, streams
+
+# Fields of the states in `algorithms`, for code that knows only the names of arrays.
+ERRORS, UNSENT, LOOK_AHEAD = "gradient_errors", "unsent_step", "look_ahead"
 
 _INT4 = rows.Rows(bits=4)
 _BUCKET = 2**23  # The entries per transfer. Each leaves as soon as its gradients are ready.
 
 
+class _Exchange(NamedTuple):
+    """What a device holds between the stages of an all-reduce."""
+
+    share: jax.Array | None  # The factor on this node's gradients, if nodes have weights.
+    agreed: Arrays  # The magnitudes of each array.
+    sent: Arrays  # Each array in 4 bits, with one row for each node.
+    exact: Arrays  # The mean of this node's row of each array, once it is known.
+    message: jax.Array  # What the device sends next, or has just received.
+
+
 def mean(
-    gossip: Gossip, gradients: PyTree, errors: PyTree, weight: jax.Array | None
+    gossip: Gossip,
+    gradients: PyTree,
+    errors: PyTree,
+    weight: jax.Array | None,
+    after: PyTree = None,
 ) -> tuple[PyTree, PyTree]:
     """Averages gradients over all nodes, whatever the graph.
 
@@ -36,14 +54,22 @@ def mean(
       gradients: This node's pytree of floating-point arrays.
       errors: A tree like it in bfloat16: zeros at first, and then the previous call's.
       weight: This node's weight in the mean, or None if all count equally.
+      after: A tree like it that is computed meanwhile. Each hop is then one message, and
+        `overlap.interleave_collectives` can divide that computation between the two.
 
     Returns:
       The mean, which is bitwise equal on all nodes, and the new errors.
     """
     check_floating(gradients)
     axes = gossip.axis_name if gossip.local_axis is None else gossip.axes
-    on_device = functools.partial(_on_device, axes)
-    means, new = rows.on_shards(gossip, on_device, lambda *same: same, weight, gradients, errors)
+    on_shards = functools.partial(rows.on_shards, gossip)
+    if after is None or gossip.topology.n == 1:
+        in_buckets = functools.partial(_in_buckets, axes)
+        means, new = on_shards(in_buckets, lambda *same: same, weight, gradients, errors)
+    else:
+        *before, last = (functools.partial(f, axes) for f in (_begin, *_HOPS, _finish))
+        trees = gradients, errors, after
+        means, new, _ = on_shards(last, lambda *same: same, weight, *trees, before=before)
     # In a step that overflows, even the finite entries may be huge, and so would be their errors.
     is_finite = jnp.array([jnp.isfinite(x).all() for x in jax.tree.leaves(means)]).all()
     return means, jax.tree.map(functools.partial(jnp.where, is_finite), new, errors)
@@ -57,37 +83,116 @@ def bytes_sent(tree: PyTree, n: int) -> float:
     return 2.0 * (n - 1) * (agreed + sum(wire.message_bytes(_INT4, x) for x in one_slice))
 
 
-def _on_device(
+def _in_buckets(
     axes: str | Axes,
     spare: Sequence[Axes],
     weight: jax.Array | None,
     gradients: Arrays,
     errors: Arrays,
 ) -> tuple[Arrays, Arrays]:
-    n = lax.axis_size(axes)
-    if n == 1:
+    if lax.axis_size(axes) == 1:
         return gradients, errors
-    wide = [x.astype(wire.sum_dtype(x.dtype)) for x in gradients]
-    if weight is not None:
-        total = lax.psum(weight, axes)
-        share = n * weight / jnp.where(total == 0, 1, total)
-        wide = [x * share.astype(x.dtype) for x in wide]
-    errors = [e.astype(x.dtype) for x, e in zip(wide, errors, strict=True)]
+    share, wide = _share(axes, weight), list(map(_widened, gradients))
+    steps = [functools.partial(f, axes) for f in (_encode, *_HOPS, _decode)]
     buckets = -(-sum(x.size for x in wide) // _BUCKET)
     means, lost = [], []
     for bucket in partition_leaves(wide, buckets, cuts_leaves=False):
-        members = [i for i, _, _ in bucket]
-        shared = [spare[i] for i in members]
-        own = [magnitudes.described(wide[i], errors[i]) for i in members]
-        units, sliced = {}, []
-        for i, agreed in zip(members, _maxima(own, shared, axes), strict=True):
-            units[i] = magnitudes.units(agreed, wide[i])
-            wanted = wide[i] + magnitudes.without_spike(agreed, errors[i], n)
-            sliced.append(slices.sliced(wanted / units[i], n))
-        for i, found in zip(members, _in_two_hops(sliced, shared, axes), strict=True):
-            average, error = (slices.joined(x, wide[i]) * units[i] for x in found)
-            means.append(average.astype(gradients[i].dtype))
-            lost.append(rows.as_bfloat16(error))
+        shared, *lists = ([x[i] for i, _, _ in bucket] for x in (spare, gradients, errors))
+        averages, new = stages.in_turn(steps, shared, share, *lists)
+        means += averages
+        lost += new
+    return means, lost
+
+
+def _begin(
+    axes: str | Axes, spare: Sequence[Axes], weight: jax.Array | None, *lists: Arrays
+) -> _Exchange:
+    gradients, errors, _ = lists
+    return _encode(axes, spare, _share(axes, weight), gradients, errors)
+
+
+def _finish(
+    axes: str | Axes, spare: Sequence[Axes], own: _Exchange, *lists: Arrays
+) -> tuple[Arrays, ...]:
+    gradients, errors, after = lists
+    own = own._replace(message=overlap.used_after(after, own.message))
+    return *_decode(axes, spare, own, gradients, errors), after
+
+
+def _share(axes: str | Axes, weight: jax.Array | None) -> jax.Array | None:
+    if weight is None:
+        return None
+    total = lax.psum(weight, axes)
+    return lax.axis_size(axes) * weight / jnp.where(total == 0, 1, total)
+
+
+def _widened(x: jax.Array, share: jax.Array | None = None) -> jax.Array:
+    wide = x.astype(wire.sum_dtype(x.dtype))
+    return wide if share is None else wide * share.astype(wide.dtype)
+
+
+def _in_units(agreed: jax.Array, x: jax.Array, error: jax.Array, n: int) -> jax.Array:
+    """Returns the `n` rows that a node would like to send for the gradient `x`."""
+    wanted = x + magnitudes.without_spike(agreed, error.astype(x.dtype), n)
+    return slices.sliced(wanted / magnitudes.units(agreed, x), n)
+
+
+def _decoded(messages: jax.Array, like: jax.Array, n: int) -> jax.Array:
+    """Decodes rows of an array `like`, of which each of `n` nodes averages one."""
+    shape, dtype = (-(-like.size // n),), wire.sum_dtype(like.dtype)
+    return jax.vmap(lambda message: _INT4.decode(message, shape, dtype))(messages)
+
+
+def _encode(
+    axes: str | Axes,
+    spare: Sequence[Axes],
+    share: jax.Array | None,
+    gradients: Arrays,
+    errors: Arrays,
+) -> _Exchange:
+    n, wide = lax.axis_size(axes), [_widened(x, share) for x in gradients]
+    own = [magnitudes.described(x, e.astype(x.dtype)) for x, e in zip(wide, errors, strict=True)]
+    agreed = _maxima(own, spare, axes)
+    sliced = (_in_units(*each, n) for each in zip(agreed, wide, errors, strict=True))
+    # Without the barrier, XLA would encode again where a node decodes its own message.
+    sent = lax.optimization_barrier([slices.encoded(x, _INT4)[0] for x in sliced])
+    return _Exchange(share, agreed, sent, [], rows.packed(sent, spare))
+
+
+def _send(axes: str | Axes, spare: Sequence[Axes], own: _Exchange, *lists: Arrays) -> _Exchange:
+    del spare, lists
+    return own._replace(message=_to_owners(axes, own.message))
+
+
+def _average(axes: str | Axes, spare: Sequence[Axes], own: _Exchange, *lists: Arrays) -> _Exchange:
+    received = zip(rows.unpacked(own.message, own.sent, spare), lists[0], strict=True)
+    exact = [_decoded(*each, lax.axis_size(axes)).mean(0, keepdims=True) for each in received]
+    answers = [slices.encoded(x, _INT4)[0] for x in exact]
+    return own._replace(exact=exact, message=rows.packed(answers, spare))
+
+
+def _answer(axes: str | Axes, spare: Sequence[Axes], own: _Exchange, *lists: Arrays) -> _Exchange:
+    del spare, lists
+    return own._replace(message=_to_all(axes, own.message))
+
+
+_HOPS = _send, _average, _answer  # Node j averages row j of each array.
+
+
+def _decode(
+    axes: str | Axes, spare: Sequence[Axes], own: _Exchange, gradients: Arrays, errors: Arrays
+) -> tuple[Arrays, Arrays]:
+    """Returns for each array its rounded mean, and this node's error."""
+    n = lax.axis_size(axes)
+    is_own = (jnp.arange(n) == lax.axis_index(axes))[:, jnp.newaxis]
+    means, lost = [], []
+    for i, answer in enumerate(rows.unpacked(own.message, own.sent, spare)):
+        x = _widened(gradients[i], own.share)
+        average, units = _decoded(answer, x, n), magnitudes.units(own.agreed[i], x)
+        error = _in_units(own.agreed[i], x, errors[i], n) - _decoded(own.sent[i], x, n)
+        error += jnp.where(is_own, n * (own.exact[i] - average), 0)
+        means.append((slices.joined(average, x) * units).astype(gradients[i].dtype))
+        lost.append(rows.as_bfloat16(slices.joined(error, x) * units))
     return means, lost
 
 
@@ -109,24 +214,3 @@ def _maxima(vectors: Arrays, spare: Sequence[Axes], axes: str | Axes) -> Arrays:
 
     sliced = [jnp.pad(x, (0, -x.size % n)).reshape(n, -1, 1) for x in vectors]
     return list(map(slices.joined, rows.send_together(maximum, sliced, spare), vectors))
-
-
-def _in_two_hops(
-    sliced: Arrays, spare: Sequence[Axes], axes: str | Axes
-) -> list[tuple[jax.Array, jax.Array]]:
-    """Returns for each array its rounded mean, and this node's error. Node j averages row j."""
-    n = lax.axis_size(axes)
-    to_owners, to_all = functools.partial(_to_owners, axes), functools.partial(_to_all, axes)
-    messages, decoders = zip(*(slices.encoded(x, _INT4) for x in sliced), strict=True)
-    # Without the barrier, XLA would encode again where a node decodes its own message.
-    sent = lax.optimization_barrier(list(messages))
-    received = rows.send_together(to_owners, sent, spare)
-    exact = [decode(x).mean(0, keepdims=True) for decode, x in zip(decoders, received, strict=True)]
-    answers = rows.send_together(to_all, [slices.encoded(x, _INT4)[0] for x in exact], spare)
-    is_own = (jnp.arange(n) == lax.axis_index(axes))[:, jnp.newaxis]
-    results = []
-    for i, decode in enumerate(decoders):
-        average = decode(answers[i])
-        error = sliced[i] - decode(sent[i]) + jnp.where(is_own, n * (exact[i] - average), 0)
-        results.append((average, error))
-    return results

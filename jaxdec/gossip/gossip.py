@@ -17,7 +17,7 @@ from jax.typing import DTypeLike
 
 from jaxdec._typing import PyTree
 from jaxdec.errors import warn
-from jaxdec.gossip import permute, slices, stack_inspection, wire
+from jaxdec.gossip import permute, slices, stack_inspection, stages, wire
 from jaxdec.gossip.packing import (
     by_shard,
     leaf_keys,
@@ -558,6 +558,7 @@ class Gossip:
         specs: list[jax.P],
         scalar: jax.Array | None,
         lists: list[list[jax.Array]],
+        before: Sequence[stages.Stage] = (),
     ) -> Sequence[list[jax.Array]]:
         """Runs an exchange on each device's shards of some arrays, and returns lists like `lists`.
 
@@ -568,18 +569,15 @@ class Gossip:
           specs: The sharding of each array of a list.
           scalar: A number of this node, or None.
           lists: Lists of arrays, which all have the same shapes.
+          before: The earlier `stages` of an exchange that has several.
         """
         del alone
         mesh = jax.sharding.get_abstract_mesh()
         if self.axis_name not in mesh.manual_axes or not mesh.auto_axes:
-            return f([()] * len(specs), scalar, *lists)
-        return jax.shard_map(
-            functools.partial(f, [spare_axes(spec, mesh.auto_axes) for spec in specs]),
-            in_specs=(jax.P(), *[specs] * len(lists)),
-            out_specs=(specs,) * len(lists),
-            axis_names=set(mesh.auto_axes),
-            check_vma=False,
-        )(scalar, *lists)
+            return stages.in_turn([*before, f], [()] * len(specs), scalar, *lists)
+        spare = [spare_axes(spec, mesh.auto_axes) for spec in specs]
+        numbers = None if scalar is None else jnp.asarray(scalar)[jnp.newaxis]
+        return stages.on_devices([*before, f], spare, numbers, lists, specs, mesh)
 
     def _exchanges(self, phase: int) -> list[Link]:
         """Like `links`, but also a global average has one `Link` per peer."""

@@ -39,8 +39,9 @@ def described(gradient: jax.Array, error: jax.Array) -> jax.Array:
 
 
 def _divided(x: jax.Array, y: jax.Array) -> jax.Array:
-    ratios = x / y
-    return jnp.where(jnp.isnan(ratios), 0, ratios)
+    """Returns x / y for 0 ≤ x ≤ y, or 0 where y is zero or not finite."""
+    is_usable = (y > 0) & jnp.isfinite(y)
+    return jnp.where(is_usable, x, 0) / jnp.where(is_usable, y, 1)
 
 
 def without_spike(agreed: jax.Array, error: jax.Array, n: int) -> jax.Array:

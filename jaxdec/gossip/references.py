@@ -28,6 +28,7 @@ from jaxdec.gossip import permute, rows, wire
 from jaxdec.gossip.gossip import Gossip, check_floating
 from jaxdec.gossip.rows import Arrays, Axes
 from jaxdec.topology.core import GIVEN_TOLERANCE, Exchange, Topology
+from jaxdec.xla import overlap
 
 
 class Link(NamedTuple):
@@ -224,7 +225,7 @@ def _on_device(
         for sender, reply, own in zip(senders, replies, messages, strict=True):
             theirs = permute.send_and_receive(reply.among(messages), sender.source, axis_name)
             arrived.append(permute.select_received(theirs, own, sender.hears))
-        return _used_after(after, jnp.stack(arrived))
+        return overlap.used_after(after, jnp.stack(arrived))
 
     # Without the barrier, XLA would encode again wherever a node decodes its own message.
     sent = lax.optimization_barrier([jnp.stack([x for x, _ in each]) for each in encoded])
@@ -239,17 +240,6 @@ def _on_device(
             held = choices[k].replaced(held, rows.as_bfloat16(moved))
         results.append((sum(terms[1:], terms[0]).astype(x.dtype), after[i], *held))
     return tuple(map(list, zip(*results, strict=True)))
-
-
-def _used_after(arrays: Arrays, message: jax.Array) -> jax.Array:
-    """Returns `message`, for which XLA then waits only when it has computed `arrays`.
-
-    A barrier on both would make it wait before a scan over layers. Unlike `overlap.after`, this
-    leaves the message as it is after an overflow, or the ends of a link would disagree.
-    """
-    firsts = [x.ravel()[0].astype(jnp.float32) for x in lax.optimization_barrier(arrays)]
-    end = jnp.stack(firsts).max()
-    return jnp.where((end < 0) & (end > 1), 0, message)
 
 
 def _unchanged(arrays: Arrays, *others: Arrays) -> tuple[Arrays, ...]:

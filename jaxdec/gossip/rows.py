@@ -5,6 +5,8 @@ send its shard of a whole model as one message.
 """
 
 import dataclasses
+import functools
+import math
 from collections.abc import Callable, Sequence
 from typing import ClassVar
 
@@ -12,11 +14,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.typing import DTypeLike
 
 from jaxdec._quantizers import BLOCK, LARGEST_INTEGERS, two_levels
 from jaxdec._typing import PyTree
 from jaxdec.gossip import wire
 from jaxdec.gossip.gossip import Gossip, OnShards
+from jaxdec.gossip.stages import Stage
 
 Arrays = list[jax.Array]
 Axes = tuple[str, ...]
@@ -50,18 +54,19 @@ class Rows:
         packed = sum(piece << self.bits * i for i, piece in enumerate(pieces))
         scale_bytes = lax.bitcast_convert_type(scales.astype(jnp.bfloat16), jnp.uint8)
         message = jnp.concatenate([packed, lax.collapse(scale_bytes, 1)], axis=1)
+        return message, functools.partial(self.decode, shape=x.shape, dtype=flat.dtype)
 
-        def decode(message: jax.Array) -> jax.Array:
-            packed, scale_bytes = jnp.split(message, [BLOCK * self.bits // 8], axis=1)
-            pieces = [packed >> shift & 2**self.bits - 1 for shift in range(0, 8, self.bits)]
-            codes = jnp.concatenate(pieces, axis=1)
-            found = lax.bitcast_convert_type(scale_bytes.reshape(*scales.shape, 2), jnp.bfloat16)
-            values_of = _from_two_bits if self.bits == 2 else _from_four_bits
-            # The barrier keeps XLA from assembling a row's scales again for each of its entries.
-            values = values_of(codes, lax.optimization_barrier(found.astype(flat.dtype)))
-            return values.reshape(-1)[: x.size].reshape(x.shape)
-
-        return message, decode
+    def decode(self, message: jax.Array, shape: tuple[int, ...], dtype: DTypeLike) -> jax.Array:
+        """Returns the array of this shape that a message stands for."""
+        packed, scale_bytes = jnp.split(message, [BLOCK * self.bits // 8], axis=1)
+        pieces = [packed >> shift & 2**self.bits - 1 for shift in range(0, 8, self.bits)]
+        codes = jnp.concatenate(pieces, axis=1)
+        pairs = scale_bytes.reshape(len(message), scale_bytes.shape[1] // 2, 2)
+        scales = lax.bitcast_convert_type(pairs, jnp.bfloat16)
+        values_of = _from_two_bits if self.bits == 2 else _from_four_bits
+        # The barrier keeps XLA from assembling a row's scales again for each of its entries.
+        values = values_of(codes, lax.optimization_barrier(scales.astype(dtype)))
+        return values.reshape(-1)[: math.prod(shape)].reshape(shape)
 
 
 def _in_two_bits(blocks: jax.Array, size: int) -> tuple[jax.Array, jax.Array]:
@@ -91,7 +96,12 @@ def as_bfloat16(x: jax.Array) -> jax.Array:
 
 
 def on_shards(
-    gossip: Gossip, f: OnShards, alone: OnShards, scalar: jax.Array | None, *trees: PyTree
+    gossip: Gossip,
+    f: OnShards,
+    alone: OnShards,
+    scalar: jax.Array | None,
+    *trees: PyTree,
+    before: Sequence[Stage] = (),
 ) -> list[PyTree]:
     """Calls `gossip.map_shards` for trees of one structure, and returns trees like them.
 
@@ -102,7 +112,7 @@ def on_shards(
     specs = jax.tree.leaves(jax.tree.broadcast(prefix, trees[0]))
     if used := [i for i, x in enumerate(leaves[0]) if x.size]:
         lists = [[each[i] for i in used] for each in leaves]
-        found = gossip.map_shards(f, alone, [specs[i] for i in used], scalar, lists)
+        found = gossip.map_shards(f, alone, [specs[i] for i in used], scalar, lists, before)
         for each, arrays in zip(leaves, found, strict=True):
             for i, x in zip(used, arrays, strict=True):
                 each[i] = x
@@ -120,14 +130,29 @@ def send_together(
       spare: For each message, the manual mesh axes along which the devices of a node all hold it.
         Each of them sends a share of the rows, and they gather what arrives.
     """
-    groups = {axes: [i for i, each in enumerate(spare) if each == axes] for axes in spare}
-    shares = [_share(_joined([messages[i] for i in group]), axes) for axes, group in groups.items()]
-    arrived = _split(send(_joined(shares)), shares)
+    return unpacked(send(packed(messages, spare)), messages, spare)
+
+
+def packed(messages: Arrays, spare: Sequence[Axes]) -> jax.Array:
+    """Returns what this device sends in `send_together`."""
+    groups = _groups(spare).items()
+    return _joined([_share(_joined([messages[i] for i in group]), axes) for axes, group in groups])
+
+
+def unpacked(arrived: jax.Array, likes: Arrays, spare: Sequence[Axes]) -> Arrays:
+    """Undoes `packed`, for messages with as many rows as `likes`."""
+    groups = _groups(spare)
+    rows = {axes: [likes[i].shape[1] for i in group] for axes, group in groups.items()}
+    shares = _split(arrived, [-(-sum(rows[axes]) // lax.axis_size(axes)) for axes in groups])
     received: dict[int, jax.Array] = {}
-    for (axes, group), share in zip(groups.items(), arrived, strict=True):
+    for (axes, group), share in zip(groups.items(), shares, strict=True):
         whole = lax.all_gather(share, axes, axis=1, tiled=True) if axes else share
-        received |= dict(zip(group, _split(whole, [messages[i] for i in group]), strict=True))
-    return [received[i] for i in range(len(messages))]
+        received |= dict(zip(group, _split(whole, rows[axes]), strict=True))
+    return [received[i] for i in range(len(likes))]
+
+
+def _groups(spare: Sequence[Axes]) -> dict[Axes, list[int]]:
+    return {axes: [i for i, each in enumerate(spare) if each == axes] for axes in spare}
 
 
 def _share(message: jax.Array, axes: Axes) -> jax.Array:
@@ -143,6 +168,6 @@ def _joined(messages: Arrays) -> jax.Array:
     return jnp.concatenate(messages, axis=1)
 
 
-def _split(joined: jax.Array, likes: Arrays) -> Arrays:
-    """Undoes `_joined(likes)`, and drops any further rows."""
-    return jnp.split(joined, np.cumsum([x.shape[1] for x in likes]), axis=1)[:-1]
+def _split(joined: jax.Array, rows: Sequence[int]) -> Arrays:
+    """Undoes `_joined` for messages with these numbers of rows, and drops any further rows."""
+    return jnp.split(joined, np.cumsum(rows), axis=1)[:-1]

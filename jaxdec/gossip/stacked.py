@@ -17,7 +17,7 @@ from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
 from jaxdec._typing import PyTree
-from jaxdec.gossip import stack_inspection, wire
+from jaxdec.gossip import stack_inspection, stages, wire
 from jaxdec.gossip.gossip import Gossip, OnShards, check_floating
 from jaxdec.gossip.packing import spare_axes
 from jaxdec.xla import hlo, overlap, step_check
@@ -181,6 +181,7 @@ class Stacked(Gossip):
         specs: list[PartitionSpec],
         scalar: jax.Array | None,
         lists: list[Arrays],
+        before: Sequence[stages.Stage] = (),
     ) -> Sequence[Arrays]:
         del specs
         round_ = _round()
@@ -198,34 +199,29 @@ class Stacked(Gossip):
                 return x if differs else jnp.broadcast_to(x, (size, *x.shape))
 
             scalar, *lists = jax.tree.map(stack, list(operands), batched)
-            found = self._on_devices(f, self._specs(round_, size, lists[-1]), scalar, lists)
+            specs = self._specs(round_, size, lists[-1])
+            found = self._on_devices([*before, f], specs, scalar, lists)
             return found, jax.tree.map(lambda _: True, found)
 
         return exchange(scalar, *lists)
 
     def _on_devices(
         self,
-        f: OnShards,
+        steps: Sequence[stages.Stage],
         specs: list[PartitionSpec] | None,
         scalar: jax.Array | None,
         lists: list[Arrays],
     ) -> Sequence[Arrays]:
         """Implements `map_shards` for stacked arrays, of which each shard has one row."""
+        steps = [jax.named_scope(hlo.GOSSIP)(step) for step in steps]
+        if specs is not None:
+            return stages.on_devices(steps, self._spare(specs), scalar, lists, specs, self.mesh)
 
-        @jax.named_scope(hlo.GOSSIP)
-        def on_device(spare: Any, scalar: jax.Array | None, *lists: Arrays) -> Sequence[Arrays]:
-            return f(spare, None if scalar is None else scalar[0], *lists)
+        def on_device(scalar: jax.Array | None, *lists: Arrays) -> Sequence[Arrays]:
+            own = None if scalar is None else scalar[0]
+            return stages.in_turn(steps, [()] * len(lists[0]), own, *lists)
 
-        if specs is None:
-            spare = [()] * len(lists[0])
-            return _within_shard_map(functools.partial(on_device, spare))(scalar, *lists)
-        return jax.shard_map(
-            functools.partial(on_device, self._spare(specs)),
-            mesh=self.mesh,
-            in_specs=(jax.P("node"), *[specs] * len(lists)),
-            out_specs=(specs,) * len(lists),
-            check_vma=False,
-        )(scalar, *lists)
+        return _within_shard_map(on_device)(scalar, *lists)
 
     def deltas(
         self,

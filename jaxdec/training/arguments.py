@@ -273,7 +273,7 @@ def make_config(
             )
         config.algorithm.name = optimizer
     elif optimizer is not None:
-        allreduce = options == {"name": "allreduce"}
+        allreduce = options.get("name") == "allreduce" and options.keys() <= {"name", "delayed"}
         unused = {"algorithm": not allreduce and options.keys() - {"order"}, "schedule": True}
         for name, is_unused in unused.items():
             if is_unused and fields.get(name):
@@ -281,8 +281,10 @@ def make_config(
                     f"{name}={fields[name]!r} cannot be combined with a custom optimizer; remove "
                     "it and configure the optimizer itself"
                 )
-        order = config.algorithm.order
-        config.algorithm.name, own = own_algorithm(optimizer, order, allreduce=allreduce)
+        order, delayed = config.algorithm.order, bool(config.algorithm.delayed)
+        config.algorithm.name, own = own_algorithm(
+            optimizer, order, allreduce=allreduce, delayed=delayed
+        )
     return config, own
 
 

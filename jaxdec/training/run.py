@@ -172,6 +172,9 @@ class Run:
         """The jitted step, which keeps what the check of memory has compiled."""
         platform, hierarchical = self.placement.platform, self.gossip.local_axis is not None
         shares: Any = compiler.INTERLEAVE_ARGS.get(platform, {}) if hierarchical else {}
+        is_delayed = self.settings.algorithm.delayed and self.placement.mesh is not None
+        has_two_hops = is_delayed and self.gossip.few_bits == 4
+        shares = {"pins_messages": True} if has_two_hops else shares
         interleave: Any = functools.partial(overlap.interleave_collectives, **shares)
         objective = self.mesh_objective
         overlapped, unrolled_ends = None, False
@@ -190,6 +193,7 @@ class Run:
             seed=self.settings.seed,
             axes=self.gossip.axes,
             unrolled_ends=unrolled_ends,
+            in_halves=has_two_hops,
             overlapped=overlapped,
             extra_args=self.algorithm.extra_args,
         )
@@ -199,7 +203,7 @@ class Run:
         )
         step = communication.streams_of(self.settings, platform).apply(step)
         sends_shares = self.settings.lift == "mesh" and self.settings.mesh.data > 1
-        has_stages = hierarchical or self.gossip.parts > 1 or sends_shares
+        has_stages = hierarchical or self.gossip.parts > 1 or sends_shares or has_two_hops
         if has_stages and "overlap" not in self.settings.disable_passes:
             step = interleave(step)
         # The output keeps the input's sharding, so the next step does not recompile.
@@ -440,7 +444,7 @@ class Run:
     ) -> Evaluation:
         make = self.processes.make_evaluation
         node_metrics: NodeMetrics = "none" if self.settings.eval_nodes is False else "own"
-        if self.settings.eval_nodes is None and not self.settings.algorithm.gossips:
+        if self.settings.eval_nodes is None and self.settings.algorithm.keeps_nodes_equal:
             node_metrics = "mean"
         if make is Evaluation and self.is_small and node_metrics == "own":
             make = SmallEvaluation

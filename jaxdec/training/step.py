@@ -2,6 +2,8 @@
 
 import dataclasses
 import functools
+import itertools
+import operator
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -78,6 +80,7 @@ def make_gradient(
     *,
     accumulate: int = 1,
     unrolled_ends: bool = False,
+    in_halves: bool = False,
     interleave: Interleave = lambda step: step,
     with_value: bool = False,
 ) -> Gradient:
@@ -94,6 +97,8 @@ def make_gradient(
       accumulate: The number of equal microbatches, which run sequentially to save memory.
       unrolled_ends: Whether the first and last microbatches run outside the loop, so that transfers
         that depend on the gradient can overlap with the last backward pass.
+      in_halves: Whether the microbatches run in two loops, so that a transfer can start between
+        them.
       interleave: Transforms the body of the microbatch loop to alternate collectives with
         computation.
       with_value: Whether the metrics include the minimized loss value, under the key `VALUE`.
@@ -140,6 +145,7 @@ def make_gradient(
             (copies, frozen, total),
             (_zeros(objective, microbatches, params) if has_loop else None, statistics, mixed),
             peels_ends=peels_ends,
+            loops=2 if in_halves else 1,
         )
         return _cast_gradients(sums, params), statistics, mixed
 
@@ -162,13 +168,19 @@ def _reporting_value(objective: Objective) -> Objective:
 
 
 def _fold(
-    add: Callable[..., Any], xs: Any, fixed: tuple[Any, ...], carry: Any, *, peels_ends: bool
+    add: Callable[..., Any],
+    xs: Any,
+    fixed: tuple[Any, ...],
+    carry: Any,
+    *,
+    peels_ends: bool,
+    loops: int,
 ) -> Any:
     """Computes `carry = add(*x, *fixed, carry)` for each `x` along the leading axis of `xs`.
 
     With `peels_ends`, the first and last iterations run outside the loop. XLA can then start or
     finish the surrounding collectives during those two iterations, which it cannot do inside a
-    loop.
+    loop. The other iterations are divided among `loops` consecutive loops.
     """
 
     def at(index: int | slice) -> Any:
@@ -177,8 +189,10 @@ def _fold(
     if peels_ends:
         carry = add(*at(0), *fixed, carry)
     inner = at(slice(1, -1)) if peels_ends else xs
-    if len(inner[0]) > 0:
-        carry, _ = jax.lax.scan(lambda carry, x: (add(*x, *fixed, carry), None), carry, inner)
+    ends = [len(inner[0]) * i // loops for i in range(loops + 1)]
+    for begin, end in itertools.pairwise(dict.fromkeys(ends)):
+        part = jax.tree.map(operator.itemgetter(slice(begin, end)), inner)
+        carry, _ = jax.lax.scan(lambda carry, x: (add(*x, *fixed, carry), None), carry, part)
     if peels_ends:
         sums, fixed = jax.lax.optimization_barrier((carry[0], fixed))
         carry = add(*at(-1), *fixed, (sums, *carry[1:]))
@@ -294,6 +308,7 @@ def make_node_step(
     seed: int | jax.Array = 0,
     axes: str | tuple[str, ...] = "node",
     unrolled_ends: bool = False,
+    in_halves: bool = False,
     overlapped: Overlapped | None = None,
     extra_args: Collection[str] = (),
 ) -> NodeStep:
@@ -311,6 +326,7 @@ def make_node_step(
       axes: The names of the mapped axes that enumerate the nodes.
       unrolled_ends: Whether the first and last microbatches run outside the accumulation loop, so
         that communication can overlap with them.
+      in_halves: Whether the microbatches run in two loops, with a transfer beside each.
       overlapped: Overlaps gossip with the gradient. If None, gossip happens inside `tx.update`.
       extra_args: Which of "value", "grad", "value_fn" and "weight" to pass to `tx.update`. The
         first three are as in optax. "weight" is a metric of the loss, such as the batch's token
@@ -324,6 +340,7 @@ def make_node_step(
         objective,
         accumulate=accumulate,
         unrolled_ends=unrolled_ends,
+        in_halves=in_halves,
         with_value="value" in extra_args,
         **interleave,
     )

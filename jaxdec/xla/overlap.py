@@ -25,6 +25,7 @@ from jaxdec.xla.jaxprs import (
     ancestors,
     bytes_of,
     free_inputs,
+    inner_of,
     inputs_of,
     outputs_of,
     variables,
@@ -38,7 +39,11 @@ FLOPS_A_BYTE = 250
 
 
 def interleave_collectives(
-    step: Callable[..., Any], edge: float | None = None, *, prepares_again: bool = True
+    step: Callable[..., Any],
+    edge: float | None = None,
+    *,
+    prepares_again: bool = True,
+    pins_messages: bool = False,
 ) -> Callable[..., Any]:
     """Returns `step` with optimization barriers that spread its collectives over its computation.
 
@@ -62,12 +67,14 @@ def interleave_collectives(
         fraction is proportional to the bytes that it sends.
       prepares_again: Whether to recompute cheap inputs, such as slices and casts, for each stage
         instead of keeping them in memory.
+      pins_messages: Whether the computation waits until each stage's message is ready. Otherwise,
+        XLA may encode a message only after the next loop.
     """
 
     @functools.wraps(step)
     def interleaved(*args: Any, **static: Any) -> Any:
         closed, shapes = jax.make_jaxpr(functools.partial(step, **static), return_shape=True)(*args)
-        results = _evaluate(closed, jax.tree.leaves(args), edge, prepares_again)
+        results = _evaluate(closed, jax.tree.leaves(args), edge, prepares_again, pins_messages)
         return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
     return interleaved
@@ -85,6 +92,17 @@ def after(value: jax.Array, x: jax.Array) -> jax.Array:
       [0.0, 1.0]
     """
     return jnp.where(jnp.isnan(value), jnp.nan, x)
+
+
+def used_after(arrays: Sequence[jax.Array], message: jax.Array) -> jax.Array:
+    """Returns `message`, for which XLA then waits only when it has computed `arrays`.
+
+    A barrier on both would make it wait before a scan over layers. Unlike `after`, this leaves the
+    message as it is after an overflow, or the ends of a link would disagree.
+    """
+    firsts = [x.ravel()[0].astype(jnp.float32) for x in jax.lax.optimization_barrier(arrays)]
+    end = jnp.stack(firsts).max()
+    return jnp.where((end < 0) & (end > 1), 0, message)
 
 
 class _Parts(NamedTuple):
@@ -115,6 +133,7 @@ def _evaluate(
     arguments: Sequence[Any],
     edge: float | None,
     prepares_again: bool,
+    pins_messages: bool,
 ) -> list[Any]:
     if not passes.understands("overlap", closed.jaxpr):
         return core.jaxpr_as_fun(closed)(*arguments)
@@ -151,7 +170,7 @@ def _evaluate(
         """
         preparing = ancestors(equations, parts.preparing) if prepares_again else []
         needed = {v for each in preparing for v in inputs_of(each)}
-        sources = [v for v in given if v in needed and jnp.issubdtype(v.aval.dtype, jnp.floating)]
+        sources = _floating([v for v in given if v in needed])
         before = {v: values[v] for v in (*sources, *outputs_of(preparing))}
         barrier([*held, *sources])
         run(preparing)
@@ -169,7 +188,15 @@ def _evaluate(
             barrier(between)
             begin = middle
         run(parts.independent[begin:end])
-        if frontier:
+        if pins_messages and held and end == 0:  # Nothing is computed yet, so hold the inputs.
+            frontier = _floating(_needed(given, parts.independent))
+        if frontier and pins_messages:
+            sends = list(filter(_sends, stage))
+            leading = [each for each in stage if not _sends(each)]
+            run_after([*held, *frontier], leading)
+            barrier([*_needed(outputs_of(leading), sends), *frontier])
+            run(sends)
+        elif frontier:
             run_after([*held, *frontier], stage)
         else:
             run(stage)
@@ -199,7 +226,7 @@ def _group_equations(equations: Sequence[core.JaxprEqn]) -> _Parts:
     for each, work in zip(equations, works, strict=True):
         depth = max((depth_of.get(v, 0) for v in inputs_of(each)), default=0)
         depths.append(math.inf if work else depth)
-        is_collective = each.primitive.name in COLLECTIVES
+        is_collective = _sends(each)
         in_chain.append(is_collective and math.isfinite(depths[-1]))
         depth_of.update(dict.fromkeys(each.outvars, depths[-1] + is_collective))
         if in_chain[-1] or not waits.isdisjoint(inputs_of(each)):
@@ -209,7 +236,7 @@ def _group_equations(equations: Sequence[core.JaxprEqn]) -> _Parts:
     products = {v for i, each in enumerate(equations) if works[i] for v in each.outvars}
     parts = _Parts([], [], [], [], [], products)
     for each, work, depth in zip(equations, works, depths, strict=True):
-        if id(each) in chained and (depth > 0 or each.primitive.name in COLLECTIVES):
+        if id(each) in chained and (depth > 0 or _sends(each)):
             parts.stages.extend([] for _ in range(int(depth) + 1 - len(parts.stages)))
             parts.stages[int(depth)].append(each)
         elif id(each) in chained:
@@ -220,6 +247,20 @@ def _group_equations(equations: Sequence[core.JaxprEqn]) -> _Parts:
         else:
             parts.after.append(each)
     return parts
+
+
+def _sends(equation: core.JaxprEqn) -> bool:
+    """Returns whether an equation is a collective, or a `shard_map` with an all-to-all."""
+    return equation.primitive.name in COLLECTIVES or bool(_all_to_alls(equation))
+
+
+def _all_to_alls(equation: core.JaxprEqn) -> list[core.JaxprEqn]:
+    inner = inner_of(equation) if equation.primitive.name == "shard_map" else []
+    return [each for each in inner if each.primitive.name == "all_to_all"]
+
+
+def _floating(values: Sequence[Any]) -> list[Any]:
+    return [v for v in values if jnp.issubdtype(v.aval.dtype, jnp.floating)]
 
 
 def _needed(values: Sequence[Any], equations: Sequence[core.JaxprEqn]) -> list[Any]:
@@ -342,7 +383,7 @@ def _starts(
 
 
 def _bytes(equation: core.JaxprEqn) -> int:
-    """Returns the larger of a collective's input and output bytes, or 0 for other equations."""
+    """Returns the larger of a collective's input and output bytes, or 0 if nothing is sent."""
     if equation.primitive.name not in COLLECTIVES:
-        return 0
+        return sum(map(_bytes, _all_to_alls(equation)))
     return max(bytes_of(equation.invars), bytes_of(equation.outvars))

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import jaxdec
-from jaxdec.algorithms.allreduce import mean_gradients
+from jaxdec.algorithms.averaging import mean_gradients
 from jaxdec.tools.audit import analyze, targets
 
 SHAPES = [(), (1,), (0, 4), (7,), (5, 3), (3, 8), (64, 128)]

@@ -18,7 +18,7 @@ from jax.typing import ArrayLike
 
 from jaxdec import topology
 from jaxdec._typing import PyTree
-from jaxdec.algorithms.allreduce import divided_by_weight
+from jaxdec.algorithms.averaging import divided_by_weight
 from jaxdec.engines import encoding
 from jaxdec.engines.encoding import Weight
 from jaxdec.engines.host import buckets

@@ -88,6 +88,7 @@ def check_clock(config: ConfigDict) -> None:
     has_format = fields.method == "ad_psgd" and config.wire_dtype not in FEW_BITS
     for field, value in (
         ("topology.mean_every", config.topology.mean_every),
+        ("algorithm.delayed", config.algorithm.get("delayed") or None),
         ("wire_dtype", None if has_format else config.wire_dtype),
         ("gossip_momentum", None if fields.method == "dpsgd" else config.get("gossip_momentum")),
     ):

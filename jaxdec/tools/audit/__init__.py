@@ -18,7 +18,7 @@ import jax
 import numpy as np
 from ml_collections import ConfigDict
 
-from jaxdec.algorithms.allreduce import bytes_reduced
+from jaxdec.algorithms.averaging import bytes_reduced
 from jaxdec.distributed import engine_table
 from jaxdec.engines.peers import states as peer_states
 from jaxdec.engines.peers import step as peer_step

@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jaxdec.gossip import feedback
 from jaxdec.models.adapters.base import is_key
 from jaxdec.training.checkpointing import migration
 from jaxdec.training.checkpointing.stored_arrays import Index, StoredArray, place
@@ -22,7 +23,7 @@ def without_copies(state: TrainState) -> TrainState:
     """
 
     def reduced(name: str, x: Any) -> Any:
-        return x if migration.GRADIENT_ERRORS in name.split(".") else _one_row(x)
+        return x if feedback.ERRORS in name.split(".") else _one_row(x)
 
     params = jax.tree.map(_one_row, state.params)
     opt_state = migration.map_named(reduced, state.opt_state)

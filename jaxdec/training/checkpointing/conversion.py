@@ -12,6 +12,7 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import outer as outers
 from jaxdec.algorithms import table
+from jaxdec.gossip import feedback
 from jaxdec.training.checkpointing import migration, moments, workdir
 from jaxdec.training.checkpointing.migration import Named, Selection
 from jaxdec.training.checkpointing.stored_arrays import place
@@ -27,7 +28,8 @@ _FRAGMENT = re.compile(r"^opt_state\.fragments\.\d+\.")
 # What the state of an optimizer has beside and around its usual one, in few bits or with momentum.
 _REFERENCE = re.compile(r"^.*?\.link_references\.\d+")
 _VELOCITY = re.compile(r"\.gossip_velocity(\.|$)")
-_ERROR = re.compile(rf"\.{migration.GRADIENT_ERRORS}(\.|$)")
+_ERROR = re.compile(rf"\.{feedback.ERRORS}(\.|$)")
+_DELAY = re.compile(rf"\.({feedback.UNSENT}|{feedback.LOOK_AHEAD})(\.|$)")
 _WRAPPER = re.compile(r"\.wrapped_state(?=\.|$)")
 _SAME_STATE = {"diloco": "nesterov"}
 _SAME_FIELD = {"momentum": "trace", "steps": "count"}  # What optax calls them.
@@ -153,6 +155,7 @@ class _Planner:
         if result.factors:
             result.notes.append("Adam's moments are rescaled for the new settings")
         self._match_buffers()
+        self._match_delay(ours)
         if self._now["local_steps"] is not None:
             self._match_outer()
         return result
@@ -216,6 +219,25 @@ class _Planner:
             result.saved_names.update({name: name for name in sorted(velocities)})
         elif velocities:
             result.notes.append("the momentum of gossip starts from zero")
+
+    def _match_delay(self, keys: dict[str, str]) -> None:
+        """Keeps the unsent step of a delayed all-reduce, if both runs have one."""
+        result = self._result
+        ours, theirs = ({*filter(_DELAY.search, x)} for x in (self._wanted, self._saved))
+        if ours == theirs:
+            result.saved_names.update({name: name for name in sorted(ours)})
+            return
+        result.needs_mean = True  # Nothing would bring the nodes' common models together.
+        if not theirs:
+            return
+        result.notes.append("the gradient that the delayed all-reduce had not sent yet is dropped")
+        paths = {name: self._fields(key) for name, key in keys.items()}
+        if not any("gradient_step" in path for path in paths.values()):
+            # The saved schedules are one step behind. Adam's count belongs to its moments.
+            for name, path in paths.items():
+                if path[-1] in ("count", "steps") and [*path[:-1], "mu"] not in paths.values():
+                    result.saved_names.pop(name, None)
+                    result.counters.add(name)
 
     def _match_outer(self) -> None:
         """Keeps the outer optimizer's state if it fits, however it was split into fragments."""
@@ -329,9 +351,8 @@ class _Planner:
 
 def _usual(names: Iterable[str]) -> dict[str, str]:
     """Maps the names of an optimizer's arrays to those that they have without any buffer."""
-    kept = (
-        name for name in names if not any(x.search(name) for x in (_REFERENCE, _VELOCITY, _ERROR))
-    )
+    buffers = _REFERENCE, _VELOCITY, _ERROR, _DELAY
+    kept = (name for name in names if not any(x.search(name) for x in buffers))
     return {name: _WRAPPER.sub("", name) for name in kept}
 
 

@@ -15,7 +15,6 @@ from jaxdec.models.adapters.base import by_name, is_key
 
 Named = Mapping[str, Any]
 ROUNDING_ERROR = "rounding_error"  # The field of `outer.RoundingState`.
-GRADIENT_ERRORS = "gradient_errors"  # The field of `allreduce.FeedbackState`.
 
 
 class Selection(dict[str, Any]):

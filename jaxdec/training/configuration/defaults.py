@@ -285,6 +285,11 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "algorithm.keep": (float, "Fraction of the entries that top_k and random_k send."),
     "algorithm.optimizer": (str, "'momentum', 'lars', 'lamb' or 'adamw' (allreduce)."),
+    "algorithm.delayed": (
+        bool,
+        "Average gradients one step late, so that in int4 the transfers overlap with the whole "
+        "step (allreduce).",
+    ),
     "local_steps": (
         int,
         "Steps between exchanges. If set, the algorithm runs without communication, and the outer "

@@ -96,6 +96,16 @@ class AlgorithmSettings:
         return self.name not in factories.ALL_REDUCING
 
     @property
+    def delayed(self) -> bool:
+        """Whether nodes all-reduce the gradients of the previous step."""
+        return not self.gossips and bool(self.options.get("delayed"))
+
+    @property
+    def keeps_nodes_equal(self) -> bool:
+        """Whether all nodes always have the same parameters and optimizer state."""
+        return not (self.gossips or self.delayed)
+
+    @property
     def waits_for_gradient(self) -> bool:
         """Whether the algorithm gossips values that depend on the current step's gradient.
 
@@ -108,7 +118,7 @@ class AlgorithmSettings:
     @property
     def sends_after_gradient(self) -> bool:
         """Whether messages depend on the current step's gradient, in gossip or in an all-reduce."""
-        return self.waits_for_gradient or not self.gossips
+        return self.waits_for_gradient or self.keeps_nodes_equal
 
     def make(
         self, gossip: Gossip, schedule: optax.Schedule, **more: Any

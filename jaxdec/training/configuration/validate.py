@@ -620,6 +620,7 @@ def _check_features(config: ConfigDict, settings: Settings) -> None:
         require(Feature.ANY_ALGORITHM, f"config.algorithm.name={name!r}", remedy)
     for field, value, unused, feature in (
         ("algorithm.order", config.algorithm.order, None, Feature.ANY_ALGORITHM),
+        ("algorithm.delayed", settings.algorithm.delayed, False, Feature.DELAYED),
         ("topology.mean_every", config.topology.mean_every, None, Feature.ANY_ALGORITHM),
         ("skip_batches", config.skip_batches, None, Feature.SKIPPED_BATCHES),
         ("mesh.local", settings.mesh.local, 1, Feature.HIERARCHY),

@@ -47,7 +47,7 @@ def without_local_steps(config: ConfigDict) -> ConfigDict:
 def with_allreduce(config: ConfigDict, wire_dtype: str = "bfloat16") -> ConfigDict:
     """Returns the config with an all-reduce, and the most similar optimizer that it offers."""
     config = changed(without_local_steps(config), wire_dtype=wire_dtype, participation=1.0)
-    config.gossip_momentum = None
+    config.gossip_momentum = config.algorithm.delayed = None
     if not engine_table.row(config.engine).is_synchronous:
         config.engine = engine_table.DEFAULT
     if config.algorithm.name != "allreduce":
@@ -83,7 +83,7 @@ def with_gossip(config: ConfigDict) -> ConfigDict:
         config = changed(config, engine=engine_table.DEFAULT)
     if config.algorithm.name != "allreduce":
         return config
-    algorithm = {"name": "decentralized_adamw", "optimizer": None}
+    algorithm = {"name": "decentralized_adamw", "optimizer": None, "delayed": None}
     if config.algorithm.optimizer not in ("adamw", "lamb"):
         algorithm.update(name="awc_dmsgd", l2=None, decay=None)
     return with_one_peer(changed(config, algorithm=algorithm, wire_dtype="bfloat16"))

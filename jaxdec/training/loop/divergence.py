@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdec.errors import TrainingDivergedError, print_warning
+from jaxdec.gossip import feedback
 from jaxdec.training.checkpointing.migration import named_leaves
 from jaxdec.training.identity import probes
 from jaxdec.training.reporting.metrics import MUST_BE_FINITE, failed_nodes, not_finite
@@ -134,7 +135,9 @@ def non_finite(state: Any) -> NonFinite:
     for part in _PARTS:
         arrays |= named_leaves({part: getattr(state, part)})
     # `skip_state` is how `optax.MultiSteps` describes its latest gradient, even a skipped one.
-    arrays = {name: x for name, x in arrays.items() if _is_float(x) and ".skip_state." not in name}
+    # A delayed all-reduce keeps such a gradient, so that all nodes skip it in the next step.
+    skipped = {"skip_state", feedback.UNSENT}
+    arrays = {k: x for k, x in arrays.items() if _is_float(x) and skipped.isdisjoint(k.split("."))}
     largest = {name: list(map(_largest, _own_shards(x))) for name, x in arrays.items()}
     found = {}
     for name, values in largest.items():

@@ -69,7 +69,8 @@ class FirstHostStore(Store):
         self, folder: storage.Path, step: int = 0, *, is_saved: bool = False
     ) -> first_host.Writer | first_host.Sender:
         """Returns what saves this process's part of the state to `folder` on the first host."""
-        every, is_shared = self.run.settings.keep_every, not self.run.settings.algorithm.gossips
+        every = self.run.settings.keep_every
+        is_shared = self.run.settings.algorithm.keeps_nodes_equal
         if self.is_owner:
             return first_host.Writer(folder, keep_every=every, start=step, is_shared=is_shared)
         own = folder if self._has_own_disk else None

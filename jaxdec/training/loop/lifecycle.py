@@ -87,8 +87,9 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
     placed = placed if settings.traits.is_one_program else f"engine {settings.engine}"
     has_graph = settings.algorithm.gossips and not settings.traits.uses_hub
     graph = f" on {run.topology.name}" if has_graph else ""
+    name = "delayed " * settings.algorithm.delayed + settings.algorithm.name
     yield (
-        f"{settings.algorithm.name}{graph}: {settings.nodes} nodes, {placed}, "
+        f"{name}{graph}: {settings.nodes} nodes, {placed}, "
         f"{sum(x.size for x in jax.tree.leaves(run.model.params)):,} parameters per node"
         + ("" if folder is None else f" → {folder}")
     )

@@ -257,7 +257,7 @@ class Store:
     def _writer(self, folder: storage.Path, step: int, *, is_saved: bool) -> Checkpoints | InMemory:
         """Returns the writer for a run that starts at `step`, which may be saved already."""
         settings = self.run.settings
-        is_shared = not settings.algorithm.gossips
+        is_shared = settings.algorithm.keeps_nodes_equal
         return Checkpoints(folder, keep_every=settings.keep_every, start=step, is_shared=is_shared)
 
     def _collect(self) -> Result:

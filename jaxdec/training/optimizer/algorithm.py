@@ -735,7 +735,7 @@ def _with_lookahead_support(
 
 
 def own_algorithm(
-    optimizer: Any, order: str | None = None, *, allreduce: bool = False
+    optimizer: Any, order: str | None = None, *, allreduce: bool = False, delayed: bool = False
 ) -> tuple[str, Callable[[Gossip], optax.GradientTransformationExtraArgs]]:
     """Converts a user's optimizer to a pair (name for `config.algorithm.name`, factory).
 
@@ -747,6 +747,7 @@ def own_algorithm(
       order: Whether gossip runs alongside the optimizer's update ("awc", adapt while communicating)
         or after it ("atc", adapt then combine). None means "awc". See `algorithms.decentralize`.
       allreduce: Whether an optax transform gets the mean gradient, in place of gossip.
+      delayed: Whether that is the mean gradient of the previous step.
 
     Raises:
       ConfigError: `optimizer` has another type, or is a transform that already gossips.
@@ -759,7 +760,8 @@ def own_algorithm(
                 "transform, or a function: optimizer=lambda gossip: ..."
             )
         if allreduce:
-            return factories.ALLREDUCED, functools.partial(data_parallel, optimizer)
+            wrapper = algorithms.delayed_allreduce if delayed else data_parallel
+            return factories.ALLREDUCED, functools.partial(wrapper, optimizer)
         inner = functools.partial(algorithms.decentralize, optimizer)
         return factories.DECENTRALIZED, functools.partial(inner, order=order or "awc")
     if allreduce:
