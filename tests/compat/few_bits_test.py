@@ -1,4 +1,4 @@
-"""Checkpoints with references, or with the errors of an all-reduce, resume with them."""
+"""Checkpoints with references, momentum on gossip or an all-reduce's errors resume with them."""
 
 import runpy
 import shutil
@@ -28,13 +28,19 @@ def test_the_run_ends_as_if_it_had_not_stopped(name, tmp_path, capfd):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["int2", "int4"])
-def test_a_run_of_version_0_5_ends_as_it_did_there(name, tmp_path, capfd):
-    saved = SAVED.with_name("few_bits_0_5")
+@pytest.mark.parametrize(
+    ("folder", "name", "step"),
+    [
+        *(("few_bits_0_5", name, 2) for name in ("int2", "int4")),
+        *(("scaling_0_6", name, 3) for name in ("scaled", "momentum", "both", "int4")),
+    ],
+)
+def test_a_run_of_a_released_version_ends_as_it_did_there(folder, name, step, tmp_path, capfd):
+    saved = SAVED.with_name(folder)
     shutil.copytree(saved / name, tmp_path / name)
     assert jaxdec.load_arrays(tmp_path / name).params["kernel"].any()
     nodes = runpy.run_path(saved / "programs.py")["fit"](tmp_path / name, name)
-    assert "continuing from the checkpoint of step 2" in "".join(capfd.readouterr())
+    assert f"continuing from the checkpoint of step {step}" in "".join(capfd.readouterr())
     with np.load(saved / f"{name}.npz") as expected:
         reference.assert_close(nodes["bias"], expected["bias"])
         reference.assert_close(nodes["kernel"], expected["kernel"])

@@ -20,14 +20,12 @@ from jaxdec.training.tasks import task
 from tests import ROOT, runs
 
 SAVED = ROOT / "tests" / "workdirs" / "own_fields_0_6"
-TAKEN = {"checkpoint_minutes": float, "algorithm.delayed": bool, "schedule.offset": float}
 
 
 @pytest.fixture
 def mine(tmp_path, monkeypatch):
     """The config of the old runs, in a version that has fields with the names of all its own."""
-    for name in TAKEN.keys() - defaults.FIELDS.keys():
-        monkeypatch.setitem(defaults.FIELDS, name, (TAKEN[name], ""))
+    monkeypatch.setitem(defaults.FIELDS, "schedule.offset", (float, "A future field."))
     monkeypatch.setattr(serialization, "_before", serialization._before.__wrapped__)  # No cache.
     shutil.copytree(SAVED, tmp_path, dirs_exist_ok=True)
     monkeypatch.chdir(tmp_path)
@@ -78,6 +76,7 @@ def test_in_a_new_run_the_fields_are_jaxdecs(mine, tmp_path):
     assert serialization.to_json(mine)["jaxdec"]["own_fields"] == []
 
 
+@pytest.mark.slow
 def test_the_users_value_has_no_effect_on_jaxdec(tmp_path):
     config = jaxdec.default_config()
     config.update(nodes=2, steps=2, batch_size=2, model={"hidden": (2,)})
