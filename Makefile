@@ -7,6 +7,10 @@ PYTHON ?= $(shell for p in python3.12 python3.13 python3.11 python3; do \
 # A second environment has the oldest JAX and PyTorch. uv finds or downloads its Python.
 OLDEST := $(VENV)-oldest
 OLDEST_PYTHON ?= 3.11
+# A third is what `make test` itself installs with that Python.
+PLAIN := $(OLDEST)-plain
+# The number of slowest tests that `make test` prints.
+DURATIONS ?= 5
 QUICKSTART ?= runs/quickstart
 # With EXTRAS=dev,audit-tpu, the tests also compile for TPUs.
 EXTRAS ?= dev
@@ -38,28 +42,34 @@ PARALLEL := -n auto --dist worksteal
 CROWDED = -n $(shell expr $$(getconf _NPROCESSORS_ONLN) + 1) --dist worksteal
 
 test: $(BIN)/.dev lint
-	$(VENV)/$(PYTEST) $(PARALLEL) --durations=5 -m "$(DAILY)"
+	$(VENV)/$(PYTEST) $(PARALLEL) --durations=$(DURATIONS) -m "$(DAILY)"
 
 # A recipe that names $(MAKE) itself would run even under `make -n`.
-MAKE_TEST = $(MAKE) --no-print-directory test
+MAKE_TEST = $(MAKE) --no-print-directory test DURATIONS=15
 
+# On the oldest JAX, the slow tests and the CUDA compiler run only weekly.
 test-ci: ALSO := and not weekly
+test-ci: ON_OLDEST := (oldest and hosts) or torch
+test-ci: WITH_CUDA := $(VENV)
+test-all: ON_OLDEST := (oldest and not ($(DAILY))) or torch
+test-all: WITH_CUDA := $(VENV) $(OLDEST)
 test-all: export JAXDEC_SEED ?= $(shell date +%s)
 
-# The oldest JAX and the CUDA compiler run in the background, and their output is printed last.
+# PyTorch's environment and the CUDA compiler run in the background, and their output is printed last.
 # Every step runs even if an earlier one has failed, so that one run shows all failures.
 test-ci test-all: install-all
 	@failed=0; log=$$(mktemp); \
 	{ \
-		$(OLDEST)/$(PYTEST) --durations=10 -m "(oldest or torch) $(ALSO)" || failed=1; \
-		for venv in $(OLDEST) $(VENV); do \
+		$(OLDEST)/$(PYTEST) --durations=15 -m "($(ON_OLDEST)) $(ALSO)" || failed=1; \
+		for venv in $(WITH_CUDA); do \
 			PYTHONPATH=$$(realpath $$venv/cuda) \
-				$$venv/$(PYTEST) --durations=5 -m "cuda $(ALSO)" tests/cuda || failed=1; \
+				$$venv/$(PYTEST) --durations=10 -m "cuda $(ALSO)" tests/cuda || failed=1; \
 		done; \
 		exit $$failed; \
 	} >$$log 2>&1 & \
 	$(MAKE_TEST) || failed=1; \
-	$(VENV)/$(PYTEST) $(CROWDED) --durations=30 \
+	$(MAKE_TEST) VENV=$(PLAIN) PYTHON=$(OLDEST)/bin/python EXTRAS=dev || failed=1; \
+	$(VENV)/$(PYTEST) $(CROWDED) --durations=60 \
 		-m "not ($(DAILY)) and not (cuda or torch) $(ALSO)" || failed=1; \
 	wait $$! || failed=1; \
 	cat $$log; rm $$log; \
@@ -89,7 +99,7 @@ docs: $(BIN)/.core
 	@echo "the site: dist/site/index.html"
 
 clean:
-	rm -rf $(VENV) $(OLDEST) $(VENV)-core $(VENV)-maxtext runs
+	rm -rf $(VENV) $(OLDEST) $(PLAIN) $(VENV)-core $(VENV)-maxtext runs
 
 # uv does not read pip's settings, such as a folder with a build of PyTorch for CPUs.
 install = $(BIN)/uv pip install --quiet --python $(1)/bin/python $(addprefix --find-links=,$(PIP_FIND_LINKS))

@@ -1,8 +1,10 @@
 """Eight CPU devices and strict array semantics, for the tests and the doctests alike."""
 
+import collections
 import functools
 import gc
 import importlib.util
+import itertools
 import os
 import pathlib
 import pkgutil
@@ -75,8 +77,16 @@ def pytest_itemcollected(item):
         item.add_marker("slow")
 
 
-def pytest_terminal_summary(terminalreporter):
-    """Prints the seed of the random examples."""
+def pytest_terminal_summary(terminalreporter, config):
+    """Prints the seed of the random examples, and with --durations the slowest test functions."""
+    if count := config.getoption("durations"):
+        seconds = collections.Counter()
+        for report in itertools.chain(*terminalreporter.stats.values()):
+            if isinstance(report, pytest.TestReport):
+                seconds[report.nodeid.partition("[")[0]] += report.duration
+        terminalreporter.section("slowest functions, with all their cases and fixtures")
+        for name, total in seconds.most_common(count):
+            terminalreporter.line(f"{total:.1f}s {name}")
     terminalreporter.line(f"{seeds.VARIABLE}={seeds.first_seed()} repeats these random examples")
 
 

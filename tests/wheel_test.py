@@ -64,6 +64,7 @@ def options(python, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("any_optimizer", "momentum_bias", "three_papers")
 @pytest.mark.parametrize("notebook", NOTEBOOKS, ids=lambda path: path.stem)
 def test_a_notebook_installs_an_uploaded_wheel_and_runs(notebook, wheel, python, options):
     shutil.copy(wheel, options["cwd"])

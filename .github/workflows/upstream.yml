@@ -11,6 +11,17 @@ permissions:
   contents: read
 
 jobs:
+  # CI runs this command with Python 3.11 and 3.12. Here it has the tested versions for 3.13.
+  python313:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    container:
+      image: python:3.13-bookworm
+      options: --init
+    steps:
+      - uses: actions/checkout@v4
+      - run: make PYTHON=python3.13 test
+
   latest:
     runs-on: ubuntu-latest
     timeout-minutes: 360

@@ -105,6 +105,7 @@ def test_warmup_from_zero_equals_oracle_with_separate_nodes(key):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("allreduce_l*", "*_atc", "*_awc", "*_dmsgd", "*_lars")
 @pytest.mark.parametrize("key", execution_modes.ALGORITHMS)
 def test_execution_modes_agree_in_float32(key):
     tx, topology, x0, expected = _case(key, "ring")
@@ -171,6 +172,7 @@ GOSSIPING = [key for key in execution_modes.ALGORITHMS if not key.startswith("al
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("*_atc", "*_awc", "*_dmsgd", "*_lars")
 @pytest.mark.parametrize("key", GOSSIPING)
 def test_bfloat16_gradients_do_not_round_the_mixing(key):
     """At γ = 0 a step is gossip alone, in float32."""

@@ -1,5 +1,7 @@
 """Compares `muon_adamw` with NumPy, and checks which parameters of each kind of model use Muon."""
 
+import inspect
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -156,6 +158,10 @@ def test_the_heads_of_stacked_attention_form_one_matrix_per_layer(name):
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(
+    "consistent_rms" not in inspect.signature(optax.contrib.muon).parameters,
+    reason="this version of optax has another scaling",
+)
 def test_plain_matrices_get_the_state_and_the_updates_of_optax():
     x = _random(embedding=(6, 4), kernel=(4, 6), bias=(6,))
     ours = jaxdec.algorithms.muon(ALONE, 0.1, weight_decay=0.3)

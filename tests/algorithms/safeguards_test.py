@@ -26,6 +26,7 @@ def optimizer(name):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("*_dmsgd", "dsgd*", "fedavg", "local_sgd", "muon", "deep_squeeze")
 @pytest.mark.parametrize(
     "name", [*sorted(algorithms.NAMES.keys() - {"allreduce"}), *outer.NAMES, "schedule_free"]
 )

@@ -78,6 +78,7 @@ MANY = [
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("dmsgd-*", "decentlam-0.5-*")
 @pytest.mark.parametrize("graph", MANY, ids=lambda graph: graph.name)
 @pytest.mark.parametrize(
     ("algorithm", "beta"),
