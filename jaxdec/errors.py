@@ -1,5 +1,6 @@
 """Exceptions, their exit codes, and helpers for error messages and warnings."""
 
+import contextlib
 import difflib
 import errno
 import importlib.metadata
@@ -9,7 +10,7 @@ import sys
 import traceback
 import warnings
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 __all__ = [
     "CheckpointError",
@@ -75,9 +76,23 @@ def warn(message: str, category: type[Warning] = UserWarning) -> None:
     warnings.warn(message, category, stacklevel=level)  # noqa: TID251
 
 
+def print_error(line: str) -> None:
+    """Prints a line to standard error, unless that is gone, as when the launcher has exited."""
+    with contextlib.suppress(OSError):
+        print(f"{line}\n", end="", file=sys.stderr, flush=True)  # One write keeps the line whole.
+
+
+def exit_now(code: int) -> NoReturn:
+    """Ends this process without the exit handlers, in which JAX would wait for the others."""
+    try:
+        sys.stdout.flush()
+    finally:
+        os._exit(code)
+
+
 def print_warning(text: str) -> None:
     """Reports an event of a running job. Unlike `warn`, it is never filtered or raised."""
-    print(f"warning: {text}", file=sys.stderr, flush=True)
+    print_error(f"warning: {text}")
 
 
 def system_errno(error: object) -> int | None:

@@ -5,6 +5,7 @@ the project and Python, and the folders that a test shares. Their processes end 
 or are killed after 30 minutes.
 """
 
+import contextlib
 import functools
 import os
 import pathlib
@@ -104,6 +105,15 @@ class Host:
 
     def run(self, *command, code=0, **options):
         return self.start(*command, **options).finish(code)
+
+    def processes(self):
+        """Returns the words of each process on this host, by its id."""
+        found = {}
+        for process in pathlib.Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(OSError):
+                if (process / "ns/net").samefile(f"/proc/{self.pid}/ns/net"):
+                    found[int(process.name)] = (process / "cmdline").read_text().split("\0")
+        return found
 
     def close(self):
         self._holder.communicate()

@@ -13,6 +13,7 @@ from flax.traverse_util import flatten_dict
 from ml_collections import ConfigDict
 
 from jaxdec import nodes, storage
+from jaxdec.errors import ConfigError
 from jaxdec.training.checkpointing import best, restore, stored
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window
 from jaxdec.training.loop.store import Store
@@ -203,3 +204,12 @@ def _of_nodes(state: TrainState, n: int) -> TrainState:
 def _map_stacked(leaf: Any, state: TrainState) -> TrainState:
     stacked = (state.params, state.statistics, state.opt_state)
     return TrainState(state.step, *jax.tree.map(leaf, stacked))
+
+
+def check_shared(workdir: storage.Path) -> None:
+    """Raises a `ConfigError` if this process cannot see the workdir that process 0 created."""
+    if not (workdir / "config.json").exists():
+        raise ConfigError(
+            f"--workdir={workdir} was created by process 0 but is not visible on this host; use a "
+            "file system that all hosts share, or a bucket (gs://...)"
+        )

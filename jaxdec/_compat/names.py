@@ -348,6 +348,7 @@ RENAMED: dict[str, str] = {
     "training.lifecycle.result_of": "_compat.lifecycle.result_of",
     "training.mpi.start.starting_state": "_compat.lifecycle.starting_state",
     "training.restore.resume": "_compat.checkpoints.resume",
+    "workdir.check_shared": "_compat.checkpoints.check_shared",
     "workdir.claim": "create_or_resume",
     "workdir.source_nodes": "num_nodes_of",
     "xla.dispatch.meet": "record_topology",

@@ -11,20 +11,20 @@ import dataclasses
 import json
 import math
 import os
+import re
 import selectors
 import socket
 import socketserver
-import sys
 import threading
 import time
 from collections.abc import Callable
 from typing import NoReturn
 
-from jaxdec.distributed import handshake, launchers
+from jaxdec.distributed import handshake, job_file, launchers
 from jaxdec.distributed.handshake import Message
 from jaxdec.distributed.heartbeat import Heartbeat
 from jaxdec.distributed.watchdog import MainThread
-from jaxdec.errors import HostsError, PeerTimeoutError
+from jaxdec.errors import HostsError, PeerTimeoutError, print_error
 
 # Seconds before exiting for a peer's error. This process may be about to report its own.
 GRACE = 2.0
@@ -32,6 +32,8 @@ GRACE = 2.0
 ANSWER = 5.0
 # A collective counts as hung when all processes have waited for this many heartbeat timeouts.
 HANGS = 10
+# Seconds until and between probes. So many may fail that the heartbeats report a loss first.
+KEEPALIVE = {"TCP_KEEPIDLE": 20, "TCP_KEEPINTVL": 20, "TCP_KEEPCNT": 127}
 EXITED_EARLY = "its program ended while the others were training; call fit on every process"
 
 
@@ -102,6 +104,7 @@ class Watch:
       seconds: The current heartbeat timeout.
       needs_peers: Whether this process is doing work that all its peers must join.
       is_exiting: Whether this process has finished its work and is waiting for its peers to finish.
+      own_failure: The error message of this process, once it has failed.
     """
 
     def __init__(
@@ -121,7 +124,9 @@ class Watch:
         self._step = 0
         self.needs_peers = self.is_exiting = False
         self._deserted: float | None = None  # Since when a needed peer has been exiting.
-        self._failure: tuple[float, str] | None = None  # When to exit for a peer's error, and why.
+        self.own_failure = ""
+        # The first peer that has failed: when to exit for it, the peer, and its error message.
+        self._failure: tuple[float, Peer, str] | None = None
         self._selector = selectors.DefaultSelector()
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -166,10 +171,14 @@ class Watch:
                 if heartbeat.is_overdue(peer.heard, self.seconds):
                     self.abort(
                         f"{peer} sent no heartbeat for {self.seconds:g} s: it hangs, or its host "
-                        "is unreachable"
+                        "is unreachable",
+                        peer,
                     )
             if self._failure is not None and now > self._failure[0]:
-                self.abort(self._failure[1])
+                _, peer, message = self._failure
+                # The same error, apart from indices, means that the program is at fault.
+                is_shared = re.sub(r"\d+", "", message) == re.sub(r"\d+", "", self.own_failure)
+                self.abort(f"{peer} failed: {message}", None if is_shared else peer)
             self._end_if_deserted(now)
 
     def _send_status(self) -> None:
@@ -183,7 +192,7 @@ class Watch:
         elif self._deserted is None:
             self._deserted = now
         elif now - self._deserted > self.seconds:  # It may only have been the first to finish.
-            self.abort(f"{exiting[0]} failed: {EXITED_EARLY}")
+            self.abort(f"{exiting[0]} failed: {EXITED_EARLY}", exiting[0])
 
     def _end_if_hung(self, main: MainThread) -> None:
         self._waits, asked = main.waits(), main.terminated()
@@ -203,24 +212,25 @@ class Watch:
     def _listen(self, peer: Peer) -> None:
         messages = peer.receive()
         if messages is None:
-            self.abort(f"{peer} died")
+            self.abort(f"{peer} died", peer)
             return
         for message in messages:
             peer.step = message.get("step", peer.step)
             peer.waits = message.get("waits", 0.0)
             peer.is_exiting = message.get("exiting", False)
             if "lost" in message:
-                self.abort(message["lost"])
+                self.abort(message["lost"], peer)
             elif "ended" in message:
                 self._peers.remove(peer)
                 self._selector.unregister(peer.wire)
-                if message["ended"] is not None:
-                    reason = f"{peer} failed: {message['ended']}"
-                    self._failure = (time.monotonic() + GRACE, reason)
+                if message["ended"] is not None and self._failure is None:
+                    self._failure = (time.monotonic() + GRACE, peer, message["ended"])
                 return
 
-    def abort(self, reason: str) -> None:
+    def abort(self, reason: str, culprit: Peer | None = None) -> None:
         """Ends this process and its peers, which all report `reason`."""
+        if self._leads and culprit is not None:
+            job_file.tell(blamed=[1 + self._all_peers.index(culprit)])
         for peer in self._peers:
             peer.send({"lost": reason})
         self._stopped.set()
@@ -229,12 +239,19 @@ class Watch:
 
 def end_process(reason: str) -> NoReturn:
     """Prints the reason and exits with code 1 at once, even if other threads are blocked."""
-    print(
-        f"error: {reason}; run the same command to resume from the latest checkpoint",
-        file=sys.stderr,
-        flush=True,
-    )
-    os._exit(1)
+    try:
+        print_error(f"error: {reason}; run the same command to resume from the latest checkpoint")
+        job_file.announce_failure(1)
+    finally:
+        os._exit(1)
+
+
+def keep_alive(wire: socket.socket) -> None:
+    """Sends probes on an idle connection, so that a firewall does not forget it."""
+    wire.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in KEEPALIVE.items():
+        if hasattr(socket, name):  # macOS lacks the first.
+            wire.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 def meet(
@@ -309,6 +326,7 @@ def meet_again(job: launchers.Job, timeout: float) -> dict[int, socket.socket]:
     for peer in peers:
         peer.wire.settimeout(None)
         peer.wire.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        keep_alive(peer.wire)
     return {i: peer.wire for i, peer in enumerate(peers, start=int(job.process == 0))}
 
 
@@ -368,6 +386,7 @@ def _accept_peers(
                 )
                 for peer in found.values():
                     peer.send({"late": reason})
+                job_file.tell(blamed=missing)
                 raise PeerTimeoutError(reason)
             wire, theirs = arrival
             peer = Peer(opened.enter_context(wire), str(theirs.get("name")))
@@ -446,6 +465,7 @@ class _Relay(socketserver.BaseRequestHandler):
                 time.sleep(0.1)
             else:
                 service.settimeout(None)
+                keep_alive(service)
                 type(self).deadline = math.inf
                 return service
 

@@ -15,11 +15,11 @@ import numpy as np
 from etils import epy
 from jax.experimental import multihost_utils
 
-from jaxdec.distributed import autotuning, gpus
+from jaxdec.distributed import autotuning, gpus, job_file
 from jaxdec.distributed.control_sockets import GRACE, HANGS, Watch, end_process, meet, meet_again
 from jaxdec.distributed.launchers import LOOPBACK, Job, find, loopback
 from jaxdec.distributed.watchdog import MainThread
-from jaxdec.errors import EXIT_CODES, HostsError, print_warning
+from jaxdec.errors import EXIT_CODES, HostsError, exit_code, print_warning
 from jaxdec.xla import cache, internals, streams
 
 with epy.lazy_imports():
@@ -68,18 +68,36 @@ def connect(
     Raises:
       HostsError: The processes could not be connected.
     """
-    global _watch, _meeting
     if job is None:
         yield
         return
+    try:
+        with _connected(job, timeout, watchdog_seconds, expected_exits):
+            yield
+    except BaseException as error:
+        if job.process == 0 and not isinstance(error, GeneratorExit):
+            job_file.announce_failure(exit_code(error))
+        raise
+
+
+@contextlib.contextmanager
+def _connected(
+    job: Job,
+    timeout: float,
+    watchdog_seconds: float,
+    expected_exits: tuple[type[BaseException], ...],
+) -> Iterator[None]:
+    global _watch, _meeting
     assert job.coordinator is not None
     assert job.processes is not None
     assert job.process is not None
     if not watchdog_seconds > 0:
         raise HostsError(f"config.watchdog_seconds={watchdog_seconds} must be above 0")
+    job_file.tell(connected=False)
     peers, service = meet(
         job.coordinator, job.processes, job.process, timeout, job.token, job.service_port
     )
+    job_file.tell(connected=True)
     _meeting = job, timeout
     spans_hosts = any(peer.is_remote for peer in peers)
     main = MainThread(lambda: HANGS * (_watch.seconds if _watch else watchdog_seconds))
@@ -100,12 +118,13 @@ def connect(
             _watch.stop()
             raise
         except BaseException as error:
+            _watch.own_failure = " ".join(str(error).split())[:300] or type(error).__name__
             # Peers that are about to raise the same error still need process 0. And a device error
             # does not name the lost peer, so give the watch time to report it instead.
             time.sleep(GRACE / 4)
             if _watch.is_ending and not isinstance(error, tuple(EXIT_CODES)):
                 time.sleep(2 * GRACE)
-            _watch.stop(" ".join(str(error).split())[:300] or type(error).__name__)
+            _watch.stop(_watch.own_failure)
             raise
         _watch.stop()
 
@@ -172,8 +191,9 @@ def _prepare_backend(process: int, spans_hosts: bool) -> None:
         if process == 0 and (warning := gpus.isolation_warning(views)):
             print_warning(warning)
         return
-    for view, address in zip(views, addresses, strict=True):
+    for index, (view, address) in enumerate(zip(views, addresses, strict=True)):
         if any(remote) and address.startswith(("127.", "::1")):
+            job_file.tell(blamed=[index] if index else [])
             raise HostsError(
                 f"the hostname {view.host} resolves to the loopback address {address}, so other "
                 "hosts cannot connect for JAX's CPU collectives; in /etc/hosts on "
@@ -226,7 +246,7 @@ def abort(failure: str) -> None:
 
     Any thread may call this.
     """
-    end = end_process if _watch is None else _watch.abort
+    end: Callable[[str], None] = end_process if _watch is None else _watch.abort
     end(f"process {jax.process_index()} on {socket.gethostname()} {failure}")
 
 

@@ -54,16 +54,18 @@ class _Connection:
         self, kind: type[BaseException], error: BaseException, traceback: TracebackType | None
     ) -> None:
         if isinstance(error, tuple(errors.EXIT_CODES)):
-            print(f"error: {error}", file=sys.stderr, flush=True)
+            errors.print_error(f"error: {error}")
         else:
-            self._excepthook(kind, error, traceback)
+            with contextlib.suppress(OSError):
+                self._excepthook(kind, error, traceback)
         self._exit_code = errors.exit_code(error)
         self.stack.__exit__(kind, error, traceback)
 
     def _on_exit(self) -> None:
-        sys.stdout.flush()
         if self._exit_code is not None:
-            os._exit(self._exit_code)  # JAX's own exit handler would wait for the other processes.
+            errors.exit_now(self._exit_code)
+        with contextlib.suppress(OSError):
+            sys.stdout.flush()
         if self.world is not None:
             self.world.report_failure(1, RuntimeError(control_sockets.EXITED_EARLY))
         self.stack.close()

@@ -6,7 +6,6 @@ import math
 import os
 import signal
 import socket
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -14,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
-from jaxdec.distributed import gpus, messages, signals
+from jaxdec.distributed import gpus, job_file, messages, signals
 from jaxdec.distributed.launchers import COORDINATOR, SIZE, free_port, number
 from jaxdec.distributed.transport import HEARTBEAT_SECONDS, TIMEOUT_SECONDS, Transport
 from jaxdec.errors import (
@@ -26,6 +25,7 @@ from jaxdec.errors import (
     PeerLostError,
     PeerTimeoutError,
     exit_code,
+    print_error,
     print_warning,
 )
 
@@ -343,11 +343,7 @@ class World:
                 self.meet()
         elif code == 0 or not self.transport.unreachable:
             return
-        print(
-            f"jaxdec exits with {code}; mpirun may still wait for unreachable hosts",
-            file=sys.stderr,
-            flush=True,
-        )
+        job_file.announce_exit(code)
 
     def _wait(self, condition: Callable[[], T | None], sender: int | None = None) -> T:
         """Polls until `condition` returns a true value, and raises if a process fails meanwhile.
@@ -466,11 +462,9 @@ def _start_mpi(size: int, timeout: float) -> bool:
         return False
 
     def give_up() -> None:
-        print(
+        print_error(
             f"error: not all {size} processes of mpirun connected within {timeout:g} s; check the "
-            "output above for one that exited, or increase --connect_timeout",
-            file=sys.stderr,
-            flush=True,
+            "output above for one that exited, or increase --connect_timeout"
         )
         os._exit(RETRY)
 

@@ -3,7 +3,6 @@
 import ast
 import difflib
 import functools
-import os
 import pathlib
 import re
 import signal
@@ -21,7 +20,7 @@ from ml_collections import ConfigDict, FieldReference, config_flags
 from jaxdec import storage
 from jaxdec.distributed import hosts, startup
 from jaxdec.distributed.world import World
-from jaxdec.errors import EXIT_CODES, ConfigError, exit_code
+from jaxdec.errors import EXIT_CODES, RETRY, ConfigError, exit_code, exit_now, print_error
 from jaxdec.tools import usage
 from jaxdec.training import epochs
 from jaxdec.training.configuration import defaults, recipes, serialization
@@ -245,8 +244,12 @@ def failures() -> Iterator[None]:
     except Exception as error:
         if not jax.distributed.is_initialized():
             raise
-        traceback.print_exc()
+        print_error(traceback.format_exc().rstrip())
         _fail(repr(error), 1)
+    except SystemExit as error:  # Rich raises it when the reader of the output has gone.
+        if jax.distributed.is_initialized() and error.code not in (None, 0, RETRY):
+            exit_now(exit_code(error))
+        raise
 
 
 def _unraisable(
@@ -259,8 +262,7 @@ def _unraisable(
 
 def _fail(message: object, code: int = 2) -> NoReturn:
     warnings.simplefilter("ignore")  # Unfinished work would warn at interpreter shutdown.
-    print(f"error: {message}", file=sys.stderr, flush=True)
-    if jax.distributed.is_initialized() and code != 75:
-        sys.stdout.flush()
-        os._exit(code)  # A normal exit would make JAX wait for the other processes.
+    print_error(f"error: {message}")
+    if jax.distributed.is_initialized() and code != RETRY:
+        exit_now(code)
     sys.exit(code)

@@ -575,6 +575,12 @@ def test_a_command_that_meets_nobody_exits_for_a_retry_with_one_line(tmp_path):
         ({"mesh.data": 2}, [4, 4], "config.nodes=8 with 2 devices per node.*set config.nodes=4"),
         ({"nodes": 4}, [4, 4], "config.nodes=4 with 1 .* 2 processes with 4 .*nodes=8"),
         ({"nodes": 16}, [3, 3], "config.nodes=16 .*set config.nodes=6 or a multiple"),
+        (
+            {"nodes": 3, "batch_size": 12},
+            [1, 1],
+            "config.nodes=2 or a multiple for a new run, or config.elastic=True",
+        ),
+        ({"nodes": 4, "mesh.data": 2}, [1] * 4, "does not match .*; set config.mesh.data=1$"),
         ({}, [6, 2], "the 2 processes have 6, 2 devices; give each the same"),
     ],
 )
@@ -586,6 +592,7 @@ def test_nodes_that_do_not_spread_over_processes_are_refused(fields, devices, me
             self.process_index = process_index
 
     found = [Device(i) for i, count in enumerate(devices) for _ in range(count)]
+    monkeypatch.setattr("jaxdec.distributed.hosts._hostnames", ["one"] * len(devices))
     monkeypatch.setattr(jax, "process_count", lambda: len(devices))
     monkeypatch.setattr(jax, "devices", lambda: found)
     monkeypatch.setattr(jax, "device_count", lambda: len(found))

@@ -1,9 +1,7 @@
 """Hosts with ssh and disks of their own compute what hosts with a shared disk do."""
 
-import contextlib
 import json
 import os
-import pathlib
 import pydoc_data.topics
 import random
 import re
@@ -91,13 +89,8 @@ def _tokenize(commands, folder):
 
 
 def _trainers(host):
-    """Yields the ids of a host's training processes."""
-    for process in pathlib.Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):
-            if (process / "ns/net").samefile(f"/proc/{host.pid}/ns/net") and (
-                (process / "cmdline").read_text().split("\0")[1:3] == ["-m", "jaxdec"]
-            ):
-                yield int(process.name)
+    """Returns the ids of a host's training processes."""
+    return [pid for pid, words in host.processes().items() if words[1:3] == ["-m", "jaxdec"]]
 
 
 def _kill(job, host, folder, step, *, in_save, delay):

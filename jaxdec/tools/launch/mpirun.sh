@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Runs PER_HOST processes per host with Open MPI 5. Process 0 is on the first host.
+# With MIN_HOSTS=N, the job restarts by itself on the hosts that answer, if there are at least N.
 # Usage: bash THIS_FILE HOSTFILE (SCRIPT.py ... | train --config=NAME --workdir=DIR | check ...)
 set -euo pipefail
 
@@ -14,6 +15,13 @@ usage() {
 }
 
 [ "$#" -ge 1 ] || usage
+# A login by ssh does not activate the environment, whose Open MPI all hosts have at the same path.
+beside=$(dirname "$(command -v mpirun)")/python
+if [ "$(command -v python)" = "$beside" ]; then PYTHON=${PYTHON:-$beside}; fi
+export PYTHON=${PYTHON:-python}
+if [ -n "${MIN_HOSTS:-}" ]; then # That program runs this file once for each attempt.
+  exec "$PYTHON" -m jaxdec.tools.launch.restarts "$MIN_HOSTS" "$hosts" "$per_host" "$0" "$@"
+fi
 hostfile=$1
 shift
 #{program}
@@ -30,37 +38,68 @@ if LC_ALL=C grep -q $'[\r\357]' "$hostfile"; then
   LC_ALL=C tr -d '\r\357\273\277' <"$hostfile" >"$scratch/hosts"
   hostfile=$scratch/hosts
 fi
-first=$(awk '{ sub(/(#|\/\/).*/, "") } NF { sub(/.*@/, "", $1); print $1; exit }' "$hostfile")
+names=$(awk '{ sub(/(#|\/\/).*/, "") } NF { sub(/.*@/, "", $1); print $1 }' "$hostfile")
+first=${names%%$'\n'*}
+loopback='^(localhost|127\.[0-9.]+)$'
+if [[ $first =~ $loopback ]] && other=$(grep -Eivm1 "$loopback" <<<"$names"); then
+  # The other hosts need the address at which they reach this one. Finding it sends no packet.
+  first=$("$PYTHON" -c 'import socket, sys
+wire = socket.socket(type=socket.SOCK_DGRAM)
+wire.connect((sys.argv[1], 22))
+print(wire.getsockname()[0])' "$other" 2>/dev/null || hostname)
+fi
+export JAXDEC_JOB_FILE=${JAXDEC_JOB_FILE:-once}
 # A login by ssh has none of this shell's variables. Open MPI sends them unencrypted, so HF_TOKEN stays.
 settings=()
 for name in $(compgen -e); do
   case $name in
   JAX_COORDINATOR_ADDRESS | JAX_LOCAL_DEVICE_IDS) ;;
-  NCCL_* | XLA_* | JAX_* | TFDS_* | HF_HOME | HF_HUB_* | JAXDEC_SERVICE_PORT) settings+=(-x "$name") ;;
+  NCCL_* | XLA_* | JAX_* | TFDS_* | HF_HOME | HF_HUB_* | JAXDEC_SERVICE_PORT | JAXDEC_JOB_FILE)
+    settings+=(-x "$name")
+    ;;
   esac
 done
-# Nor does a login activate the environment, whose Open MPI all hosts have at the same path.
-beside=$(dirname "$(command -v mpirun)")/python
-if [ "$(command -v python)" = "$beside" ]; then PYTHON=${PYTHON:-$beside}; fi
 export JAX_COORDINATOR_ADDRESS="$first:${PORT:-9999}"
 # Only processes that know this token can join the run.
 JAXDEC_JOB_TOKEN=$(od -An -N16 -tx1 /dev/urandom | tr -d ' \n')
 export JAXDEC_JOB_TOKEN
 
+if [ "$JAXDEC_JOB_FILE" = once ]; then
+  set -- "$PYTHON" "$@"
+else
+  # Under MIN_HOSTS, each process's exit code is reported, to show which host has failed. mpirun
+  # sees only deaths by a signal, because it would answer any other failure by killing the rest.
+  # shellcheck disable=SC2016
+  set -- sh -c 'trap : USR1; "$@"; code=$?
+echo "jaxdec tells the job file {\"process\": $OMPI_COMM_WORLD_RANK, \"exit\": $code}" >&2
+if [ "$code" -gt 128 ]; then kill -KILL $$; fi' sh "$PYTHON" "$@"
+  hosts=
+fi
+
 # After a network outage, mpirun waits for the unreachable hosts for about 15 minutes. The processes
 # therefore announce their exit code on stderr, and this function records it.
 verdict=$scratch/verdict
+end="end of $scratch"
 copy_errors() {
-  trap '' TERM INT HUP USR1
-  while IFS= read -r line || [ -n "$line" ]; do
-    printf '%s\n' "$line" >&2
-    if [[ $line =~ jaxdec\ exits\ with\ ([0-9]+)\;\ mpirun ]]; then
+  trap '' TERM INT HUP USR1 USR2 PIPE
+  while IFS= read -r line; do
+    if [[ $line == *"$end" ]]; then
+      printf %s "${line%"$end"}" >&2
+      return
+    elif [[ $line =~ jaxdec\ exits\ with\ ([0-9]+)\;\ mpirun ]]; then
       echo "${BASH_REMATCH[1]}" >>"$verdict"
+      continue
     elif [[ $line == *"has lost communication with a remote daemon"* ]]; then
       echo 75 >>"$verdict"
     fi
+    printf '%s\n' "$line" >&2
   done
 }
+set +e
+mkfifo "$scratch/errors"
+copy_errors <"$scratch/errors" &
+copier=$!
+exec 3>"$scratch/errors"
 
 # mpirun answers SIGTERM by killing its processes within a second. So it runs in its own process
 # group and gets SIGUSR1 instead, which it forwards: the processes save and exit with 75.
@@ -69,21 +108,28 @@ set -m
 mpirun --with-ft ulfm --hostfile "$hostfile" --map-by "ppr:$per_host:node" --bind-to none \
   ${hosts:+-n "$((hosts * per_host))"} \
   --tag-output -x TTY_COMPATIBLE=0 ${settings[@]+"${settings[@]}"} \
-  -x JAXDEC_JOB_TOKEN -x JAX_COORDINATOR_ADDRESS "${PYTHON:-python}" "$@" \
-  </dev/null 2> >(copy_errors) &
+  -x JAXDEC_JOB_TOKEN -x JAX_COORDINATOR_ADDRESS "$@" </dev/null 2>&3 3>&- &
 job=$!
-set +em
+set +m
 stopped=0
 trap 'stopped=1; kill -USR1 "$job" 2>/dev/null' TERM INT HUP USR1
+trap 'echo 75 >>"$verdict"' USR2 # Ends the job without a checkpoint.
 
+children='' latest='' # mpirun's own, at the last two looks. Each leads a process group.
 patience=25 # Five seconds, once the exit code is known.
 while kill -0 "$job" 2>/dev/null; do
+  children=$latest
+  read -r latest <"/proc/$job/task/$job/children"
   if [ -s "$verdict" ] && ((patience-- == 0)); then kill -KILL -- "-$job"; fi
   sleep 0.2
 done 2>/dev/null
-wait "$job"
+wait "$job" 2>/dev/null
 code=$?
-if [ -s "$verdict" ]; then read -r code <"$verdict"; fi
+# mpirun leaves its processes running if it loses a host or is killed.
+for child in $children $latest; do kill -KILL -- "-$child" 2>/dev/null; done
+echo "$end" >&3
+while kill -0 "$copier" 2>/dev/null; do wait "$copier"; done
+if [ -s "$verdict" ] && ! ((stopped && code == 75)); then read -r code <"$verdict"; fi
 # Processes that were still starting die of the signal, which mpirun with ULFM reports as success.
 if ((stopped && (code == 0 || code > 128))); then code=75; fi
 exit "$code"

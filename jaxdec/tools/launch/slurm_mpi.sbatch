@@ -25,7 +25,7 @@ script=$("${PYTHON:-python}" -m jaxdec launch --print=mpirun) || exit
 hosts=$(mktemp)
 trap 'rm -f "$hosts"' EXIT
 scontrol show hostnames >"$hosts"
-PER_HOST=$SLURM_NTASKS_PER_NODE bash -c "$script" mpirun.sh "$hosts" "$@" &
+MIN_HOSTS='' PER_HOST=$SLURM_NTASKS_PER_NODE bash -c "$script" mpirun.sh "$hosts" "$@" &
 job=$!
 trap 'kill -TERM "$job"' TERM
 while kill -0 "$job" 2>/dev/null; do wait "$job"; done

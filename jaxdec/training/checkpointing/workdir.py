@@ -188,15 +188,6 @@ def read_if_exists(path: storage.Path) -> bytes | None:
     return retried(f"reading {path}", read)
 
 
-def check_shared(workdir: storage.Path) -> None:
-    """Raises a `ConfigError` if this process cannot see the workdir that process 0 created."""
-    if not (workdir / "config.json").exists():
-        raise ConfigError(
-            f"--workdir={workdir} was created by process 0 but is not visible on this host; use a "
-            "file system that all hosts share, or a bucket (gs://...)"
-        )
-
-
 def num_nodes_of(
     folder: storage.Path,
     config: ConfigDict,

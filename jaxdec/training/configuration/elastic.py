@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 from ml_collections import ConfigDict
 
-from jaxdec.distributed import engine_table
+from jaxdec.distributed import engine_table, job_file
 from jaxdec.errors import ConfigError, warn
 from jaxdec.training.configuration.settings import resolve_mesh
 from jaxdec.training.processes import Processes
@@ -38,6 +38,7 @@ def build_for_job(config: ConfigDict, processes: Processes, build: Callable[...,
     Fewer nodes take more microbatches, so that each still fits on its device. A model with batch
     statistics keeps its `accumulate`, because it would learn something else.
     """
+    job_file.check_hosts(elastic=bool(config.get("elastic")))
     plain = resized(config, processes)
     if not 0 < plain.nodes < config.nodes:
         _warn_of_batch(config, plain, processes)

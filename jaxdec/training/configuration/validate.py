@@ -18,7 +18,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms, analysis, data, errors, models
 from jaxdec.data.sources import UserData
-from jaxdec.distributed import engine_table, hosts
+from jaxdec.distributed import engine_table, hosts, job_file
 from jaxdec.distributed.engine_table import Feature
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import momentum, references
@@ -641,11 +641,13 @@ def _check_mpi(settings: Settings) -> None:
 
 def _check_processes(settings: Settings, abstract: bool) -> None:
     each = collections.Counter(device.process_index for device in jax.devices())
-    if len(set(each.values())) > 1:
+    if unlike := [process for process in sorted(each) if each[process] != each[0]]:
+        job_file.tell(blamed=unlike)
+        host = next(hosts.host_of(x) for x in jax.devices() if x.process_index == unlike[0])
         raise ConfigError(
             f"the {len(each)} processes have {', '.join(str(each[i]) for i in sorted(each))} "
             "devices; give each the same number of devices with CUDA_VISIBLE_DEVICES, or on CPU "
-            "with JAX_NUM_CPU_DEVICES"
+            "with JAX_NUM_CPU_DEVICES" + f", starting with {host}" * isinstance(host, str)
         )
     mesh = settings.mesh
     devices = mesh.devices_per_node
@@ -667,9 +669,18 @@ def _check_processes(settings: Settings, abstract: bool) -> None:
     if mesh.devices != jax.device_count():
         raise ConfigError(
             f"config.nodes={settings.nodes} with {devices} devices per node does not match "
-            f"{len(each)} processes with {each[0]} devices each; set "
-            f"config.nodes={jax.device_count() // devices}{' or a multiple' * (devices == 1)}"
+            f"{len(each)} processes with {each[0]} devices each; {_remedy(settings, each[0])}"
         )
+
+
+def _remedy(settings: Settings, per_process: int) -> str:
+    """Says how to fit a mesh to the job's devices, of which each process has `per_process`."""
+    mesh, count = settings.mesh, jax.device_count()
+    data, rest = divmod(count, settings.nodes * mesh.model)
+    if mesh.devices_per_node > per_process and data and not rest:
+        return f"set config.mesh.data={data}"
+    nodes = f"{count // mesh.devices_per_node}{' or a multiple' * (mesh.devices_per_node == 1)}"
+    return f"set config.nodes={nodes} for a new run, or config.elastic=True, which also resumes one"
 
 
 def _check_stability(config: ConfigDict, settings: Settings) -> None:

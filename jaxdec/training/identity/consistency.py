@@ -7,6 +7,7 @@ import functools
 import hashlib
 import importlib.metadata
 import json
+import socket
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -20,6 +21,7 @@ import jaxdec
 from jaxdec import storage
 from jaxdec.data import sources
 from jaxdec.data.dataset import ArrayExamples, EvenlySpaced
+from jaxdec.distributed import job_file
 from jaxdec.errors import ConfigError, first_few, warn
 from jaxdec.training import device_memory
 from jaxdec.training.build import build
@@ -61,7 +63,7 @@ def built(config: ConfigDict, make: Callable[[], Run], processes: Processes = JA
     if processes.count == 1 and processes.nodes is None:
         return make()
     run: Run | None = None
-    report: dict[str, Any] = {"given": _describe_inputs(config)}
+    report: dict[str, Any] = {"given": _describe_inputs(config), "host": socket.gethostname()}
     try:
         if (size := processes.nodes) not in (None, config.nodes):
             raise ConfigError(
@@ -183,17 +185,30 @@ def compare(everyone: Sequence[dict[str, Any]]) -> None:
       Traceback (most recent call last):
       jaxdec.errors.ConfigError: process 0 and process 1 differ in config.seed: 0 vs. 5; ...
     """
-    for part in ("given", "error", "built"):
-        for process, theirs in enumerate(everyone):
-            if part == "error" and part in theirs:
-                raise ConfigError(theirs[part])
-            found = differences(everyone[0].get(part, {}), theirs.get(part, {}))
-            if found:
-                more = f"; {len(found) - SHOWN} more" if len(found) > SHOWN else ""
-                raise ConfigError(
-                    f"process 0 and process {process} differ in {'; '.join(found[:SHOWN])}{more}; "
-                    "start all with the same command, data and packages"
-                )
+    _compare_part(everyone, "given")
+    errors = [each.get("error") for each in everyone]
+    if failed := [process for process, error in enumerate(errors) if error is not None]:
+        job_file.tell(blamed=failed if errors[0] is None else [])
+        where = f"{_named(everyone, failed[0])}: " if len(set(errors)) > 1 else ""
+        raise ConfigError(f"{where}{errors[failed[0]]}")
+    _compare_part(everyone, "built")
+
+
+def _compare_part(everyone: Sequence[dict[str, Any]], part: str) -> None:
+    unlike = [differences(everyone[0].get(part, {}), each.get(part, {})) for each in everyone]
+    if others := [process for process, found in enumerate(unlike) if found]:
+        job_file.tell(blamed=others)
+        found = unlike[others[0]]
+        more = f"; {len(found) - SHOWN} more" if len(found) > SHOWN else ""
+        raise ConfigError(
+            f"process 0 and process {others[0]} differ in {'; '.join(found[:SHOWN])}{more}; start "
+            f"{_named(everyone, others[0])} with the same command, data and packages as process 0"
+        )
+
+
+def _named(everyone: Sequence[dict[str, Any]], process: int) -> str:
+    host = everyone[process].get("host")
+    return f"process {process} on {host}" if host else f"process {process}"
 
 
 def _describe_inputs(config: ConfigDict) -> dict[str, Any]:

@@ -42,9 +42,6 @@ class FirstHostStore(Store):
         fields = transfer.hand_out(lambda _: kept and kept._asdict())
         return fields and best.Best(**fields)
 
-    def _check_visible(self, folder: storage.Path) -> None:
-        pass
-
     def _open_finished(self, folder: storage.Path) -> None:
         pass
 

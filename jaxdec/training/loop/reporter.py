@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdec.data.normalize import named_arrays
+from jaxdec.distributed import job_file
 from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.evaluation.evaluate import Evaluation
 from jaxdec.training.loop import tuning_checks
@@ -262,3 +263,4 @@ class Reporter:
         self._session.log.flush()
         self._session.checkpoints.save(step, state, window, self._run.model.dtypes)
         self.saved, self._saved_at = step, time.monotonic()
+        job_file.tell(saved=step)

@@ -87,7 +87,6 @@ class Store:
             yield False
             return
         summary = self._create(folder)
-        self._check_visible(folder)
         if summary is not None:
             self._check_task(folder, finished=True)
             self.run, self.summary = self._with_frozen(folder), summary
@@ -203,9 +202,6 @@ class Store:
     def on_each_disk(self, f: Callable[[], Any], error: type[Exception]) -> Any:
         """Calls `f` once per copy of the workdir. All get a JSON result, or raise its `error`."""
         return self.run.processes.on_first(f, error)
-
-    def _check_visible(self, folder: storage.Path) -> None:
-        workdir.check_shared(folder)
 
     def _open_finished(self, folder: storage.Path) -> None:
         self.checkpoints = Checkpoints(folder, read_only=True)

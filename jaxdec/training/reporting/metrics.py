@@ -14,6 +14,7 @@ from rich.console import Console
 from rich.table import Table
 
 from jaxdec import storage
+from jaxdec.distributed import job_file
 from jaxdec.storage import as_checkpoint_error
 from jaxdec.training.checkpointing.workdir import read_if_exists, write_whole
 from jaxdec.training.console import ProgressBar
@@ -35,6 +36,7 @@ SHOWN = {
     "mfu": "mfu",
 }
 SHOWN_LAST = ("consensus", "ex/s", "tok/s", "mfu")
+LINE_SECONDS = 60.0  # Without a progress bar, the step and the loss are printed this often.
 SHOWN_SCORES = 3  # The progress bar shows at most this many test metrics.
 
 
@@ -200,7 +202,8 @@ class RunLog:
       folder: The folder for metrics.jsonl and TensorBoard events, or None to write no files.
       steps: The total number of steps, for the progress bar.
       start: The step from which the run resumes. Later records in metrics.jsonl are dropped.
-      console: Shows a progress bar if it is interactive, and otherwise one line per evaluation.
+      console: Shows a progress bar if it is interactive, and otherwise one line per evaluation
+        and per minute.
       board: A function that also receives every record, such as a Weights & Biases logger.
       quiet: If True, this process writes no logs until `take_over` is called. Use it when another
         process writes the logs.
@@ -229,6 +232,7 @@ class RunLog:
         self._outputs = contextlib.ExitStack()
         self._open(start)
         self._latest: dict[str, float] = {}
+        self._printed_at = time.monotonic()
         self._progress = ProgressBar(
             Console(quiet=True) if quiet else console, "training", steps, start
         )
@@ -327,10 +331,12 @@ class RunLog:
                 path = self._folder / f"{name.removeprefix('eval/')}.txt"
                 write_whole(path, "".join(f"{line}\n" for line in value))
         self.record(step, {name: x for name, x in metrics.items() if not isinstance(x, Lines)})
+        self._print_line(step)
+
+    def _print_line(self, step: int) -> None:
+        self._printed_at = time.monotonic()
         if not (self.quiet or self._progress.is_shown):
-            self._console.print(
-                f"step {step}  {self._shown(self._latest)}", soft_wrap=True, markup=False
-            )
+            self.note(f"step {step}  {self._shown(self._latest)}")
 
     def record(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Logs metrics at `step`. Each is a scalar or a per-node list, which may contain None."""
@@ -347,11 +353,15 @@ class RunLog:
             _append(self._events, events.scalars(record), step)
         if self._board is not None:
             self._board(record)
+        if "train/loss" in record and "loss" not in self._latest:
+            job_file.tell(step=step)
         labels = SHOWN | dict(_scores(record)[:SHOWN_SCORES])
         self._latest |= {label: record[name] for name, label in labels.items() if name in record}
         # A narrow terminal drops the last fields, so the loss and the test metrics come first.
         ordered = sorted(self._latest, key=lambda label: label in SHOWN_LAST)
         self._progress.set_status(self._shown(ordered))
+        if "train/loss" in record and time.monotonic() > self._printed_at + LINE_SECONDS:
+            self._print_line(step)
 
     def has_evaluation(self, step: int) -> bool:
         """Returns whether an evaluation after `step` steps is recorded, and not outdated."""

@@ -1,0 +1,20 @@
+#!/usr/bin/env bash
+# Runs a program here, once for each host of a hostfile. A file down-HOST switches that host off.
+while [[ $1 == -* ]]; do
+  case $1 in
+  --tag-output) shift && continue ;;
+  --hostfile) hostfile=$2 ;;
+  esac
+  shift 2
+done
+rank=0
+trap 'trap "" USR1; kill -USR1 0' USR1
+while read -r host _; do
+  if [ -e "down-$host" ]; then
+    echo "ssh: connect to host $host port 22: No route to host" >&2
+  else
+    HOST=$host OMPI_COMM_WORLD_RANK=$rank "$@" &
+  fi
+  rank=$((rank + 1))
+done <"$hostfile"
+until wait; do :; done
