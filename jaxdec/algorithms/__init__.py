@@ -19,6 +19,7 @@ from jaxdec.algorithms.averaging import mean_gradients
 from jaxdec.algorithms.decentralize import decentralize
 from jaxdec.algorithms.delayed import delayed_allreduce
 from jaxdec.algorithms.local_updates import local_steps
+from jaxdec.algorithms.scaling import scale_by_node_adam
 from jaxdec.algorithms.table import *  # noqa: F403  # every algorithm, by its name
 from jaxdec.algorithms.table import (
     NAMES,
@@ -50,6 +51,7 @@ __all__ = [
     "outer",
     "register",
     "scale_by_accumulated_adam",
+    "scale_by_node_adam",
     "waits_for_gradient",
 ]
 __all__.extend(NAMES)

@@ -43,12 +43,13 @@ def decentralized_adamw(
         "atc" (adapt, then combine) adds it before averaging.
       weight_decay: The decoupled weight decay λ.
       decay: The parameters to decay: "all", or "matrices" for those with at least two axes.
+        That includes norm scales and biases that are stacked over layers.
       clip_norm: If set, each node's gradient is clipped to this global norm.
       l2: The L2 coefficient. For decayed parameters X, l2 · X is added to the clipped gradient.
       scale_to_nodes: Whether the given settings are all-reduce's, for the same global batch. Each
         of n nodes then uses √n γ, λ / √n, √n times the clipping norm, and (1 − β₂) / n up to a β₂
         of 0.999. The factor on γ and λ grows from 1 to √n over the first 1,000 steps. The rule is
-        for pretraining on IID data with a warm-up.
+        for pretraining on IID data with a warm-up. See `scale_by_node_adam`.
       gossip_momentum: A momentum on gossip, such as 0.95. See `decentralize`.
 
     Returns:
@@ -109,6 +110,7 @@ def accumulated_adamw(
         "atc" (adapt, then combine) adds it before averaging.
       weight_decay: The decoupled weight decay λ.
       decay: The parameters to decay: "all", or "matrices" for those with at least two axes.
+        That includes norm scales and biases that are stacked over layers.
       clip_norm: If set, each node's gradient is clipped to this global norm.
       l2: The L2 coefficient. For decayed parameters X, l2 · X is added to the clipped gradient.
 

@@ -30,7 +30,8 @@ def check_order(order: Order) -> None:
 def decay_mask(decay: Decay) -> Callable[[PyTree], PyTree] | None:
     """Returns the optax `mask` for weight decay, or None if all parameters decay.
 
-    "matrices" selects leaves with at least two axes, which excludes biases and norm scales.
+    "matrices" selects leaves with at least two axes, which excludes biases and norm scales unless
+    they are stacked over layers.
 
     Examples:
       >>> import numpy as np

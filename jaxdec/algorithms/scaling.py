@@ -6,13 +6,16 @@ root rule for Adam's batch size (arXiv 2205.10287).
 """
 
 import math
+import numbers
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
+from jax.typing import DTypeLike
 
 from jaxdec._typing import PyTree
+from jaxdec.algorithms import blocks
 from jaxdec.gossip import wire
 
 RAMP_STEPS = 1000  # Early gradients are mostly signal, for which the full factor is too large.
@@ -43,20 +46,64 @@ def for_nodes(nodes: int, b2: float, clip_norm: float | None = None) -> NodeSett
 
 
 def scale_by_node_adam(
-    nodes: int, b1: float, b2: float, eps: float
+    nodes: int,
+    b1: float = 0.9,
+    b2: float = 0.999,
+    eps: float = 1e-8,
+    eps_root: float = 0.0,
+    mu_dtype: DTypeLike | None = None,
+    *,
+    nesterov: bool = False,
 ) -> optax.GradientTransformation:
-    """Returns Adam's direction with a node's β₂, times the factor on the learning rate.
+    """Replaces `optax.scale_by_adam` on each of n nodes, and takes all-reduce's settings.
 
-    `b2` is all-reduce's. So is the scale of the stored second moment: it is divided by `nodes`,
-    and has the bias of `b2`. The state thus stays valid on any number of nodes, and for all-reduce.
+    It returns f m̂ / (√v̂ + ε), where the factor f grows linearly from 1 to √n over the first 1,000
+    steps. The second moment decays at the rate 1 − (1 − β₂) / n, up to 0.999. Keep all-reduce's
+    learning rate and weight decay, and multiply its clipping norm by √n.
+
+    The second moment is stored at all-reduce's scale. A checkpoint therefore suits any number of
+    nodes with the same global batch, and `optax.scale_by_adam` too. That moment has at least
+    float32, which the slower decay needs; the first update widens one that was loaded in bfloat16.
+
+    Args:
+      nodes: The number n of nodes that share the global batch.
+      b1: The decay rate β₁ of the first moment, in [0, 1).
+      b2: All-reduce's decay rate β₂ of the second moment, in [0, 1).
+      eps: The constant ε that is added to the denominator, outside the square root.
+      eps_root: A constant that is added inside the square root.
+      mu_dtype: The dtype of the first moment, by default that of the parameters.
+      nesterov: Whether to use Nesterov momentum.
+
+    Returns:
+      An optax transform with the state `optax.ScaleByAdamState`. It does not communicate.
+
+    Raises:
+      ValueError: If a hyperparameter is out of range.
+
+    Examples:
+      >>> import jax.numpy as jnp, jaxdec
+      >>> tx = jaxdec.algorithms.scale_by_node_adam(16, b2=0.95)
+      >>> state = tx.init(jnp.zeros(()))
+      >>> for _ in range(101):
+      ...     direction, state = tx.update(jnp.float32(8), state)
+      >>> print(f"{direction:.2f} {state.nu:.1f}")  # A tenth of the way to 4, and 8² / 16.
+      1.30 4.0
     """
+    if not isinstance(nodes, numbers.Integral) or nodes < 1:
+        raise ValueError(f"nodes={nodes!r} must be a Python int of at least 1")
+    blocks.check_momentum(b1=b1, b2=b2)
+    blocks.check_not_negative(eps=eps, eps_root=eps_root)
     own = for_nodes(nodes, b2)
-    adam = optax.scale_by_adam(b1, own.b2, eps)
+    adam = optax.scale_by_adam(b1, own.b2, eps, eps_root, mu_dtype, nesterov=nesterov)
     ramp = optax.linear_schedule(1.0, own.factor, RAMP_STEPS)
 
     def own_over_stored(count: jax.Array) -> jax.Array:
         steps = jnp.maximum(count, 1).astype(float)
         return nodes * (1 - own.b2**steps) / (1 - b2**steps)
+
+    def init_fn(params: optax.Params) -> optax.OptState:
+        state: Any = adam.init(params)
+        return state._replace(nu=jax.tree.map(_wide, state.nu))
 
     def update_fn(
         updates: optax.Updates, state: Any, params: optax.Params | None = None
@@ -68,16 +115,20 @@ def scale_by_node_adam(
         )
         state = state._replace(nu=_times(before, state.nu))
         direction, state = adam.update(updates, state, params)
-        return _times(factor, direction), state._replace(nu=_times(1 / after, state.nu))
+        direction = jax.tree.map(_as_in_optax, _times(factor, direction), updates, state.mu)
+        return direction, state._replace(nu=_times(1 / after, state.nu))
 
-    return optax.GradientTransformation(adam.init, update_fn)
+    return optax.GradientTransformation(init_fn, update_fn)
 
 
 def _times(factor: jax.Array, tree: PyTree) -> PyTree:
-    """Multiplies in float32 or wider, because a factor's rounding would add up over the steps."""
+    return jax.tree.map(lambda x: factor.astype(wire.sum_dtype(x.dtype)) * _wide(x), tree)
 
-    def leaf(x: jax.Array) -> jax.Array:
-        wide = wire.sum_dtype(x.dtype)
-        return (factor.astype(wide) * x.astype(wide)).astype(x.dtype)
 
-    return jax.tree.map(leaf, tree)
+def _wide(x: jax.Array) -> jax.Array:
+    return x.astype(wire.sum_dtype(x.dtype))
+
+
+def _as_in_optax(direction: jax.Array, gradient: jax.Array, mu: jax.Array) -> jax.Array:
+    """Undoes the promotion of a direction by the wide second moment."""
+    return direction.astype(jnp.result_type(gradient, mu))

@@ -1,13 +1,19 @@
 """`scale_to_nodes` and `gossip_momentum`, as optax transforms."""
 
+import re
+import types
+
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import orbax.checkpoint as ocp
 import pytest
 
+import jaxdec
 from jaxdec import Gossip, algorithms, topology
 from jaxdec.algorithms import scaling
+from tests import ROOT
 from tests import scaling_reference as reference
 from tests.algorithms.few_bits_test import PAIRS, noise
 
@@ -49,6 +55,70 @@ def test_both_options_follow_numpy_beyond_the_ramp(steps, injects):
 def test_b2_grows_only_up_to_a_limit(given, used):
     for b2 in given, jnp.float32(given):
         assert scaling.for_nodes(16, b2).b2 == pytest.approx(used)
+
+
+def of_the_manual(n):
+    """Returns the optimizer of docs/own-loop.md for `n` nodes, or the one that it replaces."""
+    page = (ROOT / "docs" / "own-loop.md").read_text()
+    found = re.search(r"(?s)optimizer replaces `(.*?)`:\s+```python\n(.*?)\nstate = ", page)
+    names = dict(jaxdec=jaxdec, optax=optax, mesh=types.SimpleNamespace(shape={"node": n}))
+    exec(found[2] if n > 1 else f"tx = {found[1]}", names)
+    return names["tx"]
+
+
+def paces(tx, state, G):
+    """Returns the mean state, and the size of each step of the mean model."""
+    x = jnp.zeros(G.shape[-1], G.dtype)
+
+    def run(gradients):
+        return jax.lax.scan(lambda state, g: tx.update(g, state, x)[::-1], state, gradients)
+
+    states, updates = jax.jit(jax.vmap(run))(G)
+    assert updates.dtype == G.dtype
+    return jaxdec.nodes.mean(states), np.float32(updates).mean(0).std(1)
+
+
+@pytest.mark.slow
+@pytest.mark.oldest
+@pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16])
+def test_the_manuals_optimizer_keeps_the_pace_from_a_plain_checkpoint_and_back(dtype, tmp_path):
+    x, found = jnp.zeros(512, dtype), []
+    state = of_the_manual(1).init(x)
+    for i, (n, steps) in enumerate([(1, 1000), (16, 300), (2, 100), (64, 50), (1, 50)]):
+        tx = of_the_manual(n)
+        with ocp.StandardCheckpointer() as checkpointer:
+            checkpointer.save(tmp_path / str(i), state)
+            state = checkpointer.restore(tmp_path / str(i), tx.init(x))
+        state, sizes = paces(tx, state, jnp.asarray(n**0.5 * noise(n, steps, 512, seed=i), dtype))
+        found.append(sizes)
+    np.testing.assert_allclose(np.concatenate(found[1:]), found[0][-100:].mean(), rtol=0.2)
+
+
+@pytest.mark.oldest
+def test_the_second_moment_decays_in_bfloat16_too():
+    tx, x = algorithms.scale_by_node_adam(16, b2=0.95), jnp.zeros(1, jnp.bfloat16)
+    saved = optax.ScaleByAdamState(jnp.int32(10_000), x, x + 1)
+    _, state = tx.update(x, saved)
+    assert jax.tree.map(jnp.result_type, state) == jax.tree.map(jnp.result_type, tx.init(x))
+    state, _ = paces(tx, state, jnp.zeros((1, 499, 1), x.dtype))
+    np.testing.assert_allclose(state.nu, (1 - 0.05 / 16) ** 500, rtol=1e-3)
+
+
+@pytest.mark.oldest
+def test_on_one_node_the_rule_is_optaxs_adam():
+    options = dict(b1=0.8, b2=0.9, eps=0.1, eps_root=0.2, mu_dtype=jnp.bfloat16, nesterov=True)
+    ours, theirs = algorithms.scale_by_node_adam(1, **options), optax.scale_by_adam(**options)
+    found, expected = (paces(tx, tx.init(jnp.ones(8)), noise(1, 5, 8)) for tx in (ours, theirs))
+    for x, y in zip(jax.tree.leaves(found), jax.tree.leaves(expected), strict=True):
+        assert x.dtype == y.dtype
+        np.testing.assert_allclose(np.float32(x), np.float32(y), rtol=1e-5)
+
+
+@pytest.mark.parametrize("wrong", [{"nodes": 0}, {"nodes": 0.9}, {"b2": 1.0}, {"eps_root": -1.0}])
+def test_the_rule_refuses_a_setting_out_of_range(wrong):
+    [(name, value)] = wrong.items()
+    with pytest.raises(ValueError, match=f"{name}={value} must be"):
+        algorithms.scale_by_node_adam(**{"nodes": 4} | wrong)
 
 
 @pytest.mark.slow
