@@ -177,11 +177,10 @@ def test_errors_are_what_is_printed(page, tmp_path):
 @pytest.mark.weekly("10-*", "100-*")
 @pytest.mark.parametrize("recipe", ["gpt2_small:fast", "llama:1b"])
 @pytest.mark.parametrize("rate", [10, 25, 100])
-def test_the_plan_agrees_with_the_audits_as_its_page_shows(rate, recipe, tmp_path, monkeypatch):
-    monkeypatch.chdir(ROOT)
+def test_the_plan_agrees_with_the_audits_as_its_page_shows(rate, recipe, tmp_path):
     [words] = [x for x in _commands(_blocks("pays", "bash")[0]) if f"--config={recipe}" in x]
     path = tmp_path / "plan.json"
-    done = runs.call(*words, f"--set=bandwidth={rate}Gbit/s", f"--json={path}")
+    done = runs.call(*words, f"--link={rate}Gbit/s", f"--json={path}")
     assert done.returncode == 0, done.stderr
     (plan,) = json.loads(path.read_text())["plans"]
     [planned] = [each["speedup"][0] for each in plan["options"] if each["is_own"]]
@@ -189,8 +188,7 @@ def test_the_plan_agrees_with_the_audits_as_its_page_shows(rate, recipe, tmp_pat
     audited = summed["step_s"][str(rate)] / own["step_s"][str(rate)]
     assert plan["compute_s"] == pytest.approx(own["compute_s"], rel=1e-3)
     assert planned == pytest.approx(audited, rel=0.15)
-    best = re.sub(r" on .* in ", " in ", re.search(r"use (.*)\.", plan["verdict"])[1])
-    row = f"| `{recipe}` | {rate} | {planned:.2f} | {audited:.2f} | {best} |"
+    row = f"| `{recipe}` | {rate} | {planned:.2f} | {audited:.2f} |\n"
     assert row in PAGES["pays"], row
 
 

@@ -31,9 +31,11 @@ CONFIG = (
 )
 SUMMED = "--config.algorithm.name=allreduce", "--config.algorithm.optimizer=adamw"
 FLAT = "--config.nodes=8", "--config.mesh.data=1"
+DELAYED = "--config.wire_dtype=int4", "--config.algorithm.delayed=True"
 METHODS = {
     "all-reduce in bfloat16": (*SUMMED, *FLAT, "--config.wire_dtype=bfloat16"),
     "all-reduce in int4": (*SUMMED, "--config.wire_dtype=int4"),
+    "delayed all-reduce in int4": (*SUMMED, *DELAYED),
     "gossip in bfloat16": ("--config.wire_dtype=bfloat16",),
     "gossip in int2": ("--config.wire_dtype=int2",),
 }

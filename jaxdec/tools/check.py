@@ -14,7 +14,7 @@ config.watchdog_seconds.
 --workdir=DIR tests whether the hosts share that folder. If they do not, it times a save there.
 
 --compare also times the step with gossip and with all-reduce, each in bfloat16 and in few bits, and
-says which of them reaches a loss first.
+with the delayed all-reduce. It says which of them reaches a loss first.
 
 --sizes=64,1024,16384,65536 lists the KiB per device. --repeats=10 sets the number of timings
 per size, of which the median is used. --steps=20 sets the number of training steps to time.
@@ -209,16 +209,17 @@ class Check:
         methods = []
         for variant in [
             *(variants.with_allreduce(config, x) for x in ("bfloat16", "int4")),
+            variants.with_delay(config),
             *map(variants.with_scaling, gossip),
         ]:
             kind = "all-reduce" if variant.algorithm.name == "allreduce" else "gossip"
-            name = f"{kind} in {variant.wire_dtype}"
+            name = f"{'delayed ' * bool(variant.algorithm.delayed)}{kind} in {variant.wire_dtype}"
             try:
                 run = _built(variant)
-            except ConfigError as error:
+                seconds = self.step(run, steps)
+            except ValueError as error:  # An optimizer may refuse the model only in its first step.
                 console.print(f"{name} cannot run: {error}", soft_wrap=True)
                 continue
-            seconds = self.step(run, steps)
             console.print(f"a step of {name} takes {1e3 * seconds:.2f} ms")
             always_sends = all(size for _, size in run.bytes_by_step)
             tokens = token_cost.of(variant, run.topology) if always_sends else None

@@ -8,13 +8,13 @@ from jaxdec.topology import Topology
 from jaxdec.training.configuration import factories, variants
 
 # By the number of nodes, the tokens of one-peer gossip as a multiple of all-reduce's.
-# experiments/token_cost measures them.
-MEASURED = {1: 1.0, 4: 1.16, 16: 1.685}  # With a tuned learning rate.
+# experiments/token_cost measures them. Those of 64 nodes come from a shorter run.
+MEASURED = {1: 1.0, 4: 1.16, 16: 1.685, 64: 2.86}  # With a tuned learning rate, except on 64.
 GOSSIP_IN_FEW_BITS = 1.01  # A further factor.
-SCALED = {1: 1.0, 4: 1.044, 16: 1.337}  # With `scale_to_nodes`, in int2.
-WITH_MOMENTUM = {1: 1.0, 4: 1.035, 16: 1.244}  # With `gossip_momentum` too.
-FROM_16_TO_64 = 1.5  # Its growth in one short run, which is too little evidence to apply.
+SCALED = {1: 1.0, 4: 1.044, 16: 1.337, 64: 2.09}  # With `scale_to_nodes`, in int2.
+WITH_MOMENTUM = {1: 1.0, 4: 1.035, 16: 1.244, 64: 1.93}  # With `gossip_momentum` too.
 ALL_REDUCE_IN_INT4 = 1.04
+DELAYED = {1: 1.0, 4: 1.04, 16: 1.04, 64: 1.04}  # The delayed all-reduce in int4.
 # These costs are applied to no graph on which a step leaves more of the consensus distance.
 MAX_LEFT = 0.85
 
@@ -26,6 +26,8 @@ def measured(nodes: int, costs: dict[int, float] = MEASURED) -> float:
 
 def of(config: ConfigDict, graph: Topology) -> float | None:
     """Returns a config's cost, or None if it mixes much less than the measured methods."""
+    if config.algorithm.name == "allreduce" and config.algorithm.delayed:
+        return measured(graph.n, DELAYED)
     if config.algorithm.name == "allreduce":
         return ALL_REDUCE_IN_INT4 if config.wire_dtype == "int4" else 1.0
     compresses = config.algorithm.name in algorithms.having(compresses=True)

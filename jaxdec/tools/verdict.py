@@ -47,14 +47,11 @@ def text(methods: Sequence[Method], nodes: int = 1) -> str:
         elif each.seconds < (1 - TIE) * min(x.seconds for x in methods if x.tokens):
             lines.append(f"{step}, but it mixes less, at an unknown cost in tokens")
     lines.append(
-        "The tokens for the same loss were measured on tiny GPTs with 4 and 16 nodes. Without "
-        "scale_to_nodes, gossip had a tuned learning rate. Other models, short runs and more nodes "
-        "can need more."
+        "The tokens for the same loss were measured on tiny GPTs. Without scale_to_nodes, gossip "
+        "had a tuned learning rate. Other models, short runs and large batches can need more."
     )
+    if nodes > 16:
+        lines.append("Beyond 16 nodes, the costs rest on short, untuned runs with one seed.")
     if nodes > (most := max(token_cost.MEASURED)):
-        lines.append(
-            f"For these {nodes} nodes, gossip is given the cost of {most}, which flatters it: in a "
-            f"short run with one seed, 64 nodes needed {token_cost.FROM_16_TO_64} times the tokens "
-            "of 16."
-        )
+        lines.append(f"These {nodes} nodes are given the costs of {most}, which flatters gossip.")
     return "\n".join(lines)

@@ -337,9 +337,13 @@ def test_plan_and_audit_use_the_measured_cost_in_tokens():
             costs = study.costs(cell, studies.Results(study.HERE))
             assert table[nodes] == pytest.approx(costs.mean(), abs=0.005)
     short = "61,440 parameters, 1,200 steps"
-    cells = (study.Cell(short, study.untuned(n, study.MOMENTUM)) for n in (16, 64))
-    few, many = (study.costs(cell, studies.Results(study.HERE)).mean() for cell in cells)
-    assert many / few == pytest.approx(token_cost.FROM_16_TO_64, abs=0.05)
+    for name, table in (
+        (study.UNCHANGED, token_cost.MEASURED),
+        (study.RULE, token_cost.SCALED),
+        (study.MOMENTUM, token_cost.WITH_MOMENTUM),
+    ):
+        costs = study.costs(study.Cell(short, study.untuned(64, name)), studies.Results(study.HERE))
+        assert table[64] == pytest.approx(costs.mean(), abs=0.005)
     for layout, assumed in (
         (study.FOUR_INT2, token_cost.measured(4) * token_cost.GOSSIP_IN_FEW_BITS),
         (study.SIXTEEN_INT4, token_cost.ALL_REDUCE_IN_INT4),

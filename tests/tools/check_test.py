@@ -9,6 +9,7 @@ import jax
 import numpy as np
 import pytest
 
+from jaxdec.tools import token_cost
 from jaxdec.tools.runtime import spmd
 from jaxdec.training.run import TrainStep
 from jaxdec.xla import late_gather, streams
@@ -50,11 +51,13 @@ def test_rates_count_all_devices_and_the_verdict_weighs_steps_by_tokens(monkeypa
         spmd, "_timed", lambda f, x, **k: (jax.block_until_ready(f(x, **k)), 1e-3)[1]
     )
     monkeypatch.setattr(spmd, "time_steps", timed)
+    monkeypatch.setitem(token_cost.DELAYED, 4, 1.2)
     flags = "--config.nodes=2", "--config.mesh.data=4", "--sizes=1,1000", "--steps=1", "--compare"
     done = runs.call(*CHECK, *flags, "--config.topology.name=one_peer_exponential")
     assert done.returncode == 0, done
     assert re.search(r"round 0.* 4\.10 ", done.stdout)
-    assert len(re.findall(r"a step of .* takes", done.stdout)) == 4
+    assert len(re.findall(r"a step of .* takes", done.stdout)) == 5
+    assert "delayed all-reduce in int4: 105 ms per step, 1.10 times the tokens" in done.stdout
     # Two nodes that gossip need 1.09 times the tokens, and the all-reduce in int4 1.04 times.
     assert "use all-reduce in int4.\nFlags: --config.algorithm.name=allreduce" in done.stdout
 

@@ -4,6 +4,7 @@ import functools
 import itertools
 import os
 import signal
+import types
 
 import flax.linen as nn
 import jax
@@ -14,7 +15,7 @@ import scipy.stats
 
 import jaxdec
 from jaxdec.errors import ConfigError
-from jaxdec.tools.compare import together, trials, variants
+from jaxdec.tools.compare import timing, together, trials, variants
 from tests import runs
 
 pytestmark = pytest.mark.slow
@@ -313,3 +314,12 @@ def test_a_variant_names_the_shared_fields_that_it_resets():
     with pytest.raises(UserWarning, match=lost):
         compare(variants={"a": own}, **shared)
     variants.warn_of_resets("a", shared | {"learning_rates": [0.1]}, own)
+
+
+def test_the_predicted_time_hides_a_delayed_all_reduce_in_int4():
+    config = jaxdec.default_config()
+    config.update(nodes=4, wire_dtype="int4", algorithm={"name": "allreduce", "delayed": True})
+    run = types.SimpleNamespace(config=config, bytes_per_step=0.9e6)
+    assert timing.predict({"a": run}, "1MB/s", 1.0)[0]["a"] == pytest.approx(1.0)
+    config.algorithm.delayed = None
+    assert timing.predict({"a": run}, "1MB/s", 1.0)[0]["a"] > 1.2

@@ -16,11 +16,18 @@ from jaxdec.tools.audit import audit, targets
 from jaxdec.tools.runtime import options, report
 from jaxdec.tools.runtime.plan import for_config
 from jaxdec.tools.runtime.profile import Model, Profile
+from jaxdec.training.configuration import variants
 from tests import methods, runs
 
 BYTES = 4 * (65 * 256 + 257 * 10)
 RING = {"topology.name": "alternating_exponential_ring", "topology.local": 4}
 PAIRS = RING | {"topology.local": 2}
+
+
+@pytest.fixture(autouse=True)
+def costly_delay(monkeypatch):
+    """Keeps the delayed all-reduce from winning, unless a test gives it another cost."""
+    monkeypatch.setattr(token_cost, "DELAYED", {1: 9.0})
 
 
 def config_of(fields):
@@ -262,3 +269,27 @@ def test_a_plan_needs_one_cluster_that_suits_the_config(flags, message):
     done = runs.call("plan", "--config=gpt2_small:fast", *flags)
     assert done.returncode == 2
     assert message in done.stderr
+
+
+@pytest.mark.parametrize("transfer", [0.2, 0.5])
+def test_a_delayed_step_takes_the_larger_of_computation_and_transfer(transfer, monkeypatch):
+    monkeypatch.setattr(token_cost, "DELAYED", {1: 1.0, 16: 1.01})
+    config = config_of({"nodes": 16})
+    sent = next(x.nic_bytes for x in planned(config, profile_of(1)) if x.name.endswith("int4"))
+    profile = profile_of(1, between=Link(sent / transfer), hidden=0.1)
+    found = {each.name: each for each in planned(config, profile)}
+    delayed = found[options.DELAYED_ALL_REDUCE]
+    assert delayed.nic_bytes == found[options.ROUNDED_ALL_REDUCE].nic_bytes
+    assert (delayed.seconds, delayed.tokens) == pytest.approx((max(0.3, transfer), 1.01))
+    assert "--config.algorithm.delayed=True" in delayed.flags
+    [own] = [each for each in planned(variants.with_delay(config), profile) if each.is_own]
+    assert (own.name, own.flags) == (delayed.name, ())
+    on_host = planned(config, dataclasses.replace(profile, engine="host"))
+    assert delayed.name not in {each.name for each in on_host}
+
+
+def test_gossip_costs_more_on_64_nodes_than_on_16():
+    graphs = map(jaxdec.topology.one_peer_exponential, (16, 32, 64))
+    few, between, many = (token_cost.of(config_of({}), graph) for graph in graphs)
+    assert many == token_cost.MEASURED[64] > few
+    assert between == pytest.approx((few + many) / 2)

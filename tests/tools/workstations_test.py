@@ -114,6 +114,8 @@ def test_the_verdict_says_where_it_holds_the_cost_in_tokens_constant():
     methods = [verdict.Method("gossip", 1.0, 1.2, ())]
     assert "one seed" not in verdict.text(methods, 16)
     assert "one seed" in verdict.text(methods, 17)
+    assert "flatters" not in verdict.text(methods, 64)
+    assert "flatters" in verdict.text(methods, 65)
 
 
 def driver(clock):

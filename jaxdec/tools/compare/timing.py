@@ -98,7 +98,8 @@ def _step_seconds(run: Outcome, network: Network, compute: Compute) -> float:
     overlapped, after_gradient, all_reduce = ENGINES[settings.engine]
     overlap = after_gradient if settings.algorithm.waits_for_gradient else overlapped
     if not settings.algorithm.gossips:
-        graph, overlap = topology.complete(n), all_reduce
+        is_hidden = settings.algorithm.delayed and settings.wire_dtype == "int4"
+        graph, overlap = topology.complete(n), overlapped if is_hidden else all_reduce
     # The recorded traffic gives the message size, whatever the algorithm and wire format.
     messages = [2 * (n - 1) if graph.is_mean(t) else graph.messages(t) for t in range(graph.period)]
     size = n * run.bytes_per_step / float(np.mean(messages))

@@ -39,6 +39,7 @@ from jaxdec.xla.compiler import ALL_REDUCE_BUCKET
 
 ALL_REDUCE = "all-reduce"
 ROUNDED_ALL_REDUCE = "all-reduce in int4"
+DELAYED_ALL_REDUCE = "delayed all-reduce in int4"
 GRAPHS = (
     "one_peer_exponential",
     "complete",
@@ -94,10 +95,9 @@ class Option:
     def method(self) -> verdict.Method:
         """The candidate as the verdict sees it."""
         name = f"gossip on {self.name}" if self.tokens else self.name
-        sums = {ALL_REDUCE: "all-reduce in bfloat16", ROUNDED_ALL_REDUCE: ROUNDED_ALL_REDUCE}
-        return verdict.Method(
-            sums.get(self.name, name), self.seconds, self.tokens, self.flags, self.caveat
-        )
+        if ALL_REDUCE in self.name:
+            name = f"{ALL_REDUCE} in bfloat16" if self.name == ALL_REDUCE else self.name
+        return verdict.Method(name, self.seconds, self.tokens, self.flags, self.caveat)
 
 
 class Load(NamedTuple):
@@ -122,6 +122,7 @@ class Load(NamedTuple):
     sent_at: tuple[float, ...] = ()  # `Work.sent_at` for messages that depend on the gradient
     summed_at: tuple[float, ...] = ()  # the same for the baseline
     ranks: int = 1  # the members of the baseline's ring for each node
+    can_delay: bool = False  # whether the engine and the model allow a delayed all-reduce
 
     def overlap(self, engine: str) -> str:
         """Returns when transfers start. Only built-in algorithms send during the step before."""
@@ -253,6 +254,7 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     dtypes = (*WIRE_FORMATS, *UPDATE_FORMATS) if has_few_bits else WIRE_FORMATS
     sent_at = _sent_at(model.params, profile, config.accumulate)
     uses_hub = engine_table.row(config.engine).uses_hub
+    is_compiled = profile.engine in ("spmd", "serial") and config.engine == engine_table.DEFAULT
     if uses_hub and sync is None:
         raise ConfigError(f"config.engine={config.engine!r} needs config.local_steps; try 30")
     return Load(
@@ -273,6 +275,7 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
         sent_at=sent_at,
         summed_at=sent_at,
         ranks=variants.with_allreduce(config).nodes // config.nodes,
+        can_delay=is_compiled and all(x.dtype.itemsize >= 4 for x in leaves),
     )
 
 
@@ -441,15 +444,14 @@ def options(
         name = _name(placed, network) + suffix
         return option(name, placed, overlap, variant, problem, variant is config and not sums, wire)
 
-    def all_reduce(name: str, graph: Topology, dtype: str, wire: float, load: Load) -> Option:
-        is_own = sums and (given.wire_dtype == "int4") == (dtype == "int4")
-        variant = variants.with_allreduce(given, dtype)
-        return option(name, graph, summing, variant, None, is_own, wire, load=load)
+    def all_reduce(graph: Topology, variant: ConfigDict, wire: float, load: Load) -> Option:
+        is_own = sums and _sum_name(variant) == _sum_name(given)
+        return option(_sum_name(variant), graph, summing, variant, None, is_own, wire, load=load)
 
     work = load.baseline(profile, nodes)
     once = load._replace(models=(), sent_at=work.sent_at)
     baseline = spread(complete, summing, work, None, once)
-    exact = all_reduce(ALL_REDUCE, complete, "bfloat16", work.wire, once)
+    exact = all_reduce(complete, variants.with_allreduce(given), work.wire, once)
     found = [dataclasses.replace(exact, speedup=(1.0, 1.0, 1.0))]
     overlap = load.overlap(profile.engine)
     per_host = 1 if load.obstacle(config.wire_dtype) else network.devices
@@ -484,7 +486,11 @@ def options(
     # Each node sends every other node two slices, both after the backward pass.
     hops = once._replace(sent_at=(1.0, 1.0) * len(once.sent_at))
     direct = dataclasses.replace(complete, means=frozenset())
-    found.append(all_reduce(ROUNDED_ALL_REDUCE, direct, "int4", 2 * load.rounded / nodes, hops))
+    slices = 2 * load.rounded / nodes
+    found.append(all_reduce(direct, variants.with_allreduce(given, "int4"), slices, hops))
+    if load.can_delay or given.algorithm.delayed:  # Its slices leave when the step begins.
+        early = once._replace(sent_at=(0.0,))
+        found.append(all_reduce(direct, variants.with_delay(given), slices, early))
     one_peer = variants.with_one_peer(config)
     for base in [config, one_peer] if variants.flags(config, one_peer) else [config]:
         for variant in map(variants.with_scaling, variants.in_fewer_bits(base)):
@@ -498,6 +504,13 @@ def options(
         found += _asynchronous(work, network, nodes, float(np.median(baseline[0])), profile.nics)
     best = verdict.best([each.method for each in ranked(found)])
     return sorted(ranked(found), key=lambda each: each.method != best)
+
+
+def _sum_name(config: ConfigDict) -> str:
+    """Returns the name of the candidate that has the step time of a config's all-reduce."""
+    if config.wire_dtype != "int4":
+        return ALL_REDUCE
+    return DELAYED_ALL_REDUCE if config.algorithm.delayed else ROUNDED_ALL_REDUCE
 
 
 def _paces(

@@ -66,6 +66,11 @@ def with_allreduce(config: ConfigDict, wire_dtype: str = "bfloat16") -> ConfigDi
     return config
 
 
+def with_delay(config: ConfigDict) -> ConfigDict:
+    """Returns the config with the delayed all-reduce in int4."""
+    return changed(with_allreduce(config, "int4"), algorithm={"delayed": True})
+
+
 def _counterpart(config: ConfigDict) -> dict[str, Any] | None:
     return table.counterpart(config.algorithm.name, config.algorithm.to_dict())
 
