@@ -196,39 +196,23 @@ def task(config):
 #
 # ## Plan: how long is a step?
 #
-# A profile describes your hardware. The most important figure is `mean`, the seconds that one
-# device needs for the gradient of its local batch. `std` is the relative standard deviation of
-# that time. If you have not measured it, write `"device": "A100"` in place of `"compute"`.
-
-# %%
-import json
-
-profile = {
-    "version": 1,
-    "machine": "8 hosts with a GPU each, 5 Gbit/s",
-    "engine": "spmd",  # transfers overlap with computation, as on GPUs and TPUs
-    "model": {
-        "name": "Mine",  # the model's class name
-        "bytes": 4 * 4 * (2048 * 2048 + 2048),  # four layers in float32
-        "buckets": 4,  # the number of chunks in which gradients are sent
-    },
-    "compute": {"mean": 0.06, "std": 0.05},
-    "between": {"bandwidth": "5Gbit/s", "latency": 5e-5},
-}
-with open("cluster.json", "w") as file:
-    json.dump(profile, file, indent=1)
+# `plan` compiles nothing, so it takes any target. Here that is eight hosts with one GPU each.
+# `--compute_seconds` is the time that one node needs for the gradient of its batch; leave it out
+# if you have not measured it. `compute_std` is the relative standard deviation of that time.
 
 # %% language="bash"
-# COLUMNS=110 jaxdec plan --config=mine.py --profile=cluster.json --png=plan.png
+# COLUMNS=110 jaxdec plan --config=mine.py --target=cuda:a100:8x1 --link=5Gbit/s \
+#   --compute_seconds=0.06 --set compute_std=0.05 --png=plan.png
 
 # %% [markdown]
 # The verdict's choice comes first, and the others follow by step time. Gossip needs more examples
-# for the same loss, the more so the more nodes there are. Here that favours the all-reduce in four
-# bits. With `--set bandwidth=500Mbit/s`, gossip in two bits wins.
+# for the same loss, the more so the more nodes there are. Here that favours the delayed all-reduce
+# in four bits, which sends one step's gradients while it computes the next. With
+# `--link=500Mbit/s`, gossip in two bits wins.
 #
 # - **speed-up** compares steps with all-reduce in bfloat16. Graphs with many neighbours lose.
-# - **mixing** is the fraction of the nodes' disagreement that remains after a step. It breaks ties
-#   between options of similar speed.
+# - **mixing** is the fraction of the nodes' disagreement that remains after a step, averaged
+#   over the graph's period. It breaks ties between options of similar speed.
 #
 # The plot shows the speed-up for other bandwidths (horizontal) and for more variable gradient
 # times (vertical). Darker means a larger speed-up. On fast links all-reduce also overlaps fully,
@@ -249,3 +233,15 @@ Image("plan.png", width=700)
 #
 # On the cluster itself, `jaxdec check --config=mine.py --compare` gives the verdict by measurement,
 # and `jaxdec calibrate --config=mine.py --out=cluster.json` writes a profile.
+#
+# ## Try the flags on a recipe
+#
+# A recipe is a config that comes with jaxdec. As in other programs that use ml_collections,
+# `--config.FIELD=VALUE` overrides a field. This trains the recipe `quickstart` on four simulated
+# nodes, with the verdict's method. `jaxdec train --help` lists all recipes and fields.
+
+# %% language="bash"
+# export TTY_COMPATIBLE=0  # Prints lines instead of a progress bar.
+# jaxdec train --config=quickstart --workdir=run --config.nodes=4 --config.steps=200 \
+#   --config.algorithm.name=allreduce --config.algorithm.optimizer=adamw \
+#   --config.algorithm.delayed=True --config.wire_dtype=int4

@@ -33,6 +33,7 @@ from absl import flags
 from ml_collections import ConfigDict
 
 from jaxdec.errors import ConfigError, warn
+from jaxdec.runtime_model.compute import Compute
 from jaxdec.tools import command
 from jaxdec.tools.audit import fitted, spans_hosts, targets
 from jaxdec.tools.runtime import advice, audited, report, spmd
@@ -114,7 +115,7 @@ def for_config(profile: Profile, config: ConfigDict, audit: audited.Results | No
     """Returns the profile with the compute time of the config's batch."""
     mean, source = profile.compute.mean, profile.compute.source
     if mean and not profile.batch:
-        source += ", which records no batch size"
+        source += ", which records no batch size" * (source == Compute().source)
     elif audit and not mean:
         mean, source = audited.compute_seconds(audit), "from the audit"
     else:
