@@ -1,11 +1,12 @@
 """Compiles the example's step for Llama 1.1B on 4 × 8 H100s at 25 Gbit/s. No GPU is needed.
 
-Run: python -m experiments.maxtext.audit [key=value ...]   (with the extra audit-cuda)
+Run, with the extra audit-cuda:
+  python -m experiments.maxtext.audit [--scale_to_nodes] [key=value ...]
 """
 
 import os
-import sys
 import tempfile
+from collections.abc import Sequence
 from typing import Any
 
 from experiments.maxtext import CONFIG, OFFLINE
@@ -15,15 +16,17 @@ os.environ |= OFFLINE | {"JAX_NUM_CPU_DEVICES": "32"}
 
 import jax
 import numpy as np
+from absl import app
 from flax import nnx
 from flax.core.spmd import logical_axis_rules
 from maxtext.common.train_state_nnx import TrainStateNNX
 from maxtext.configs import pyconfig
+from maxtext.optimizers import optimizers
 from maxtext.trainers.pre_train import train
-from maxtext.utils import maxtext_utils, model_creation_utils, sharding, train_utils
+from maxtext.utils import maxtext_utils, model_creation_utils, sharding
 
 import jaxdec
-from experiments.maxtext.train import ROWS, Run, make_nodes
+from experiments.maxtext.train import ROWS, SCALE_TO_NODES, Run, make_nodes
 
 LLAMA = (
     "base_emb_dim=2048",
@@ -39,12 +42,13 @@ LLAMA = (
 
 
 def build(config: Any, devices: np.ndarray) -> tuple[Any, ...]:
-    run = Run()
+    run = Run(SCALE_TO_NODES.value)
     plain = jax.sharding.Mesh(devices.reshape(config.ici_parallelism), config.mesh_axes)
     run.nodes = make_nodes(plain)
     mesh = run.nodes.mesh
     make_model, model = model_creation_utils.create_nnx_abstract_model(config, mesh)
-    _, tx = train_utils.create_training_optimizer(config, model, mesh=mesh)
+    rate = maxtext_utils.create_learning_rate_schedule(config)
+    tx = run.get_optimizer(optimizers.get_optimizer, config, rate, model, mesh=mesh)
 
     def init() -> TrainStateNNX:
         model = make_model()
@@ -63,10 +67,10 @@ def build(config: Any, devices: np.ndarray) -> tuple[Any, ...]:
     return run.step, run.nodes.stack(state), batch
 
 
-def main() -> None:
+def main(argv: Sequence[str]) -> None:
     with tempfile.TemporaryDirectory() as folder:
         output = f"base_output_directory={folder}"
-        config = pyconfig.initialize(["", str(CONFIG), output, *LLAMA, *sys.argv[1:], *ROWS])
+        config = pyconfig.initialize(["", str(CONFIG), output, *LLAMA, *argv[1:], *ROWS])
     jax.config.update("jax_default_prng_impl", config.prng_impl)
     removes = config.remove_size_one_mesh_axis_from_type
     jax.config.update("jax_remove_size_one_mesh_axis_from_type", removes)
@@ -75,4 +79,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    app.run(main)

@@ -3,13 +3,16 @@
 Run: python -m experiments.maxtext.check FOLDER
 """
 
+import contextlib
 import json
 import os
 import pathlib
+import socket
 import subprocess
 import sys
 import sysconfig
 import time
+from collections.abc import Iterator
 
 import numpy as np
 import pyarrow as pa
@@ -18,8 +21,9 @@ import pyarrow.parquet
 from experiments.maxtext import CONFIG, OFFLINE
 
 PLAIN, GOSSIP = "maxtext.trainers.pre_train.train", "experiments.maxtext.train"
+CONNECT, RULE = "experiments.maxtext.process", "--scale_to_nodes"
 ROW, TEST_ROWS = 32, 512
-KILLED_AFTER, LAST = 160, 300  # Steps, which MaxText counts from 0.
+LAST = 300  # MaxText counts steps from 0.
 TIMEOUT = 900  # Seconds per run.
 
 
@@ -33,7 +37,9 @@ def write_text(folder: pathlib.Path) -> None:
         pyarrow.parquet.write_table(pa.table({"text": part}), folder / f"{name}.parquet")
 
 
-def start(module: str, folder: pathlib.Path, name: str, *more: str) -> subprocess.Popen:
+@contextlib.contextmanager
+def job(module: str, folder: pathlib.Path, name: str, *more: str, size: int) -> Iterator[list]:
+    """Starts a trainer on `size` processes, and kills those that still run when the block ends."""
     settings = [
         f"base_output_directory={folder}",
         f"run_name={name}",
@@ -50,52 +56,76 @@ def start(module: str, folder: pathlib.Path, name: str, *more: str) -> subproces
         "packing=false",
         f"jax_cache_dir={folder}/compiled",
     ]
-    command = [sys.executable, "-m", module, str(CONFIG), *settings, *more]
-    variables = os.environ | OFFLINE | {"JAX_NUM_CPU_DEVICES": "8"}
-    with (folder / f"{name}.log").open("a") as log:
-        return subprocess.Popen(command, env=variables, stdout=log, stderr=log)
+    commands = [[module]]
+    if size > 1:
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            port = free.getsockname()[1]
+        commands = [[CONNECT, f"{port}", f"{size}", f"{i}", module] for i in range(size)]
+    variables = os.environ | OFFLINE | {"JAX_NUM_CPU_DEVICES": "8" if size == 1 else "2"}
+    with (folder / f"{name}.log").open("a") as log, contextlib.ExitStack() as stack:
+        processes = []
+        for words in commands:
+            command = [sys.executable, "-m", *words, str(CONFIG), *settings, *more]
+            process = subprocess.Popen(command, env=variables, stdout=log, stderr=log)
+            processes.append(stack.enter_context(process))
+            stack.callback(process.kill)
+        yield processes
 
 
-def loss(module: str, folder: pathlib.Path, name: str, *more: str) -> float:
+def loss(module: str, folder: pathlib.Path, name: str, *more: str, size: int = 1) -> float:
     """Runs a trainer to its end, and returns its last evaluation loss."""
-    process = start(module, folder, name, *more)
-    try:
-        if process.wait(TIMEOUT):
+    with job(module, folder, name, *more, size=size) as processes:
+        if any(process.wait(TIMEOUT) for process in processes):
             sys.exit(f"error: {module} failed; see {folder / name}.log")
-    finally:
-        process.kill()
     lines = map(json.loads, (folder / f"{name}.jsonl").read_text().splitlines())
     last = [line["eval/avg_loss"] for line in lines if "eval/avg_loss" in line][-1]
     print(f"{name}: evaluation loss {last:.6f}", flush=True)
     return last
 
 
-def kill_a_run(folder: pathlib.Path, name: str) -> None:
-    checkpoints, deadline = folder / name / "checkpoints", time.monotonic() + TIMEOUT
-    with start(GOSSIP, folder, name) as process:
-        while process.poll() is None and time.monotonic() < deadline:
-            if (checkpoints / str(KILLED_AFTER)).exists():
+def check_one_process(folder: pathlib.Path) -> None:
+    """Compares the losses, and continues from the checkpoints of the other trainers."""
+    plain = loss(PLAIN, folder, "plain")
+    gossip, scaled = loss(GOSSIP, folder, "gossip"), loss(GOSSIP, folder, "scaled", RULE)
+    assert scaled < gossip < 1.1 * plain
+
+    # After the schedule's end the learning rate is 0, so these runs evaluate the loaded weights.
+    more = f"steps={LAST + 2}", "eval_interval=1", "async_checkpointing=false"
+    runs = (PLAIN, "scaled", scaled, ()), (GOSSIP, "plain", plain, (RULE,))
+    for module, source, expected, switch in runs:
+        name = f"continued_from_{source}"
+        path = f"load_full_state_path={folder / source}/checkpoints/{LAST}/items"
+        np.testing.assert_allclose(loss(module, folder, name, path, *switch, *more), expected, 1e-5)
+        assert "was saved with" not in (folder / f"{name}.log").read_text()
+
+    loss(GOSSIP, folder, "scaled", *more)
+    assert "was saved with scale_to_nodes=True" in (folder / "scaled.log").read_text()
+
+
+def check_two_processes(folder: pathlib.Path) -> None:
+    """Kills a job that asks for the compilation cache, and resumes it to the bit."""
+    more = RULE, "steps=61", "eval_interval=60", "checkpoint_period=20", "per_device_batch_size=8"
+    expected = loss(GOSSIP, folder, "two_processes", *more, size=2)
+    checkpoints, deadline = folder / "resumed" / "checkpoints", time.monotonic() + TIMEOUT
+    with job(GOSSIP, folder, "resumed", *more, size=2) as processes:
+        while processes[0].poll() is None and time.monotonic() < deadline:
+            if (checkpoints / "20").exists():
                 break
             time.sleep(0.02)
-        process.kill()
-    assert not (checkpoints / str(LAST)).exists(), "the run ended before it was killed"
+    assert not (checkpoints / "60").exists(), "the run ended before it was killed"
+    assert loss(GOSSIP, folder, "resumed", *more, size=2) == expected
+    log = (folder / "resumed.log").read_text()
+    assert "resume with their own states" in log
+    assert log.count("warning: the compilation cache") == 2  # Once in each job.
+    assert "was saved with" not in log
 
 
 def main(folder: pathlib.Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     write_text(folder)
-    gossip, plain = loss(GOSSIP, folder, "gossip"), loss(PLAIN, folder, "plain")
-    assert gossip < 1.1 * plain
-
-    kill_a_run(folder, "resumed")
-    assert loss(GOSSIP, folder, "resumed") == gossip
-    assert "resume with their own states" in (folder / "resumed.log").read_text()
-
-    # The first step has a learning rate of 0, so these runs evaluate the loaded weights.
-    for module, source, expected in (PLAIN, "gossip", gossip), (GOSSIP, "plain", plain):
-        path = f"load_parameters_path={folder / source}/checkpoints/{LAST}/items"
-        found = loss(module, folder, f"loaded_from_{source}", path, "steps=1")
-        np.testing.assert_allclose(found, expected, rtol=1e-5)
+    subprocess.run([sys.executable, "-m", "experiments.maxtext.pace"], check=True)
+    check_two_processes(folder)
+    check_one_process(folder)
 
 
 if __name__ == "__main__":

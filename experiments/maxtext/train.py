@@ -1,24 +1,31 @@
 """Runs MaxText's trainer with gossip in int2 in place of its data parallelism.
 
-Run: python -m experiments.maxtext.train CONFIG.yml key=value ...
+Run: python -m experiments.maxtext.train [--scale_to_nodes] CONFIG.yml key=value ...
 
-The arguments are MaxText's. It has no hooks, so `main` wraps four of its functions.
+The other arguments are MaxText's. It has no hooks, so `main` wraps five of its functions.
 """
 
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
+from unittest import mock
 
 import jax
 import numpy as np
-from absl import app
+import optax
+from absl import app, flags
+from etils import epath
 from flax import nnx
 from maxtext.common import checkpointing, train_state_nnx
+from maxtext.optimizers import optimizers
 from maxtext.trainers.pre_train import train
 from maxtext.utils import max_logging, maxtext_utils, train_utils
 
 import jaxdec
 
+SCALE_TO_NODES = flags.DEFINE_bool(
+    "scale_to_nodes", False, "Convert the settings of AdamW, which are all-reduce's, for the nodes."
+)
 MOMENTUM = 0.95
 # These arguments divide the batch among the nodes. MaxText adds the rule to its own.
 ROWS = (
@@ -61,6 +68,15 @@ def make_nodes(mesh: jax.sharding.Mesh) -> jaxdec.Nodes:
     return jaxdec.Nodes(mesh, pairs, wire_dtype="int2")
 
 
+def node_adamw(nodes: int, rate: Any, *, weight_decay: float, mask: Any, **adam: Any) -> Any:
+    """Returns `optax.adamw` with the rule for n nodes. Both have the same state."""
+    return optax.chain(
+        jaxdec.algorithms.scale_by_node_adam(nodes, **adam),
+        optax.add_decayed_weights(weight_decay, mask),
+        optax.scale_by_learning_rate(rate),
+    )
+
+
 def abstract(tree: Any) -> Any:
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), tree)
 
@@ -71,14 +87,34 @@ class Run:
     A method with the argument `theirs` wraps the function of MaxText that has its name.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, scale_to_nodes: bool = False) -> None:
+        self.scale_to_nodes = scale_to_nodes
         self.state = None  # Stacked. MaxText creates or loads one model before the first step.
         self.mean_model = None  # Stacked, and kept for all batches of an evaluation.
 
     def get_mesh_from_config(self, theirs: Callable, config: Any, *args: Any) -> jax.sharding.Mesh:
         check(config)
+        self.loaded = config.load_full_state_path
         self.nodes = make_nodes(theirs(config, *args))
         return self.nodes.mesh
+
+    def get_optimizer(self, theirs: Callable, config: Any, *args: Any, **kwargs: Any) -> Any:
+        if not self.scale_to_nodes:
+            return theirs(config, *args, **kwargs)
+        if config.opt_type != "adamw":
+            raise SystemExit(
+                f"error: --scale_to_nodes does not apply to opt_type={config.opt_type}; leave it "
+                "out, or set opt_type=adamw"
+            )
+        with mock.patch.object(optax, "adamw", functools.partial(node_adamw, self.nodes.n)):
+            return theirs(config, *args, **kwargs)
+
+    def of_node(self, config: Any) -> Any:
+        """Returns the config of a node's step, which clips the gradient before the optimizer."""
+        if not self.scale_to_nodes:
+            return config
+        norm = config.gradient_clipping_threshold * self.nodes.n**0.5
+        return config.replace(gradient_clipping_threshold=norm)
 
     def jit_train_and_eval_step(self, theirs: Callable, *args: Any) -> tuple[Callable, Any]:
         config, graph, _, state, shardings, train_step, eval_step, eval_data, of_params = args
@@ -88,7 +124,7 @@ class Run:
             return model, eval_step(graph, config, nnx.State({**shapes, "model": model}), batch)
 
         self.step = nodes.jit(
-            functools.partial(train_step, graph, config, shardings, of_params),
+            functools.partial(train_step, graph, self.of_node(config), shardings, of_params),
             params=lambda state: nnx.filter_state(state.model, nnx.Param),
             gossip_momentum=MOMENTUM,
         )
@@ -121,7 +157,12 @@ class Run:
         for x in jax.tree.leaves(state):
             x.delete()  # MaxText keeps a reference, because it expects a donation.
         saved = self.updates - 1
-        if not self.manager or not (self.manager.directory / str(saved) / self.item).exists():
+        folder = self.manager and self.manager.directory / str(saved)
+        if folder and folder.exists():
+            self.check_rule(folder)
+        elif self.loaded:
+            self.check_rule(epath.Path(self.loaded.rstrip("/").removesuffix("/items")))
+        if not folder or not (folder / self.item).exists():
             max_logging.log(f"jaxdec: {self.nodes.n} nodes start from one model")
             return
         self.state = abstract(self.state)
@@ -130,6 +171,17 @@ class Run:
         self.state = jax.tree.unflatten(jax.tree.structure(self.state), own["state"])
         self.step.buffers = own["buffers"]
         max_logging.log(f"jaxdec: {self.nodes.n} nodes resume with their own states")
+
+    def check_rule(self, folder: epath.Path) -> None:
+        """Warns if the nodes that wrote a checkpoint had the other value of `scale_to_nodes`."""
+        if not any(folder.glob("nodes_*")):  # Plain MaxText's checkpoints suit both values.
+            return
+        saved = checkpointing.load_checkpoint_metadata(str(folder)).get("scale_to_nodes", False)
+        if saved != self.scale_to_nodes:
+            max_logging.warning(
+                f"jaxdec: {folder} was saved with scale_to_nodes={saved}, so the size of the steps "
+                f"will change; {'pass' if saved else 'leave out'} --scale_to_nodes to keep it"
+            )
 
     @property
     def item(self) -> str:
@@ -148,6 +200,7 @@ class Run:
     def save(self, write: Callable, step: int, items: dict[str, Any], **options: Any) -> Any:
         """Saves the mean where plain MaxText reads it, and the nodes' own states beside it."""
         mean = train_state_nnx.to_checkpoint_dict(self.nodes.mean(self.state))
+        options["custom_metadata"] |= {"scale_to_nodes": self.scale_to_nodes}
         return write(step, items | {"items": mean, self.item: self.own()}, **options)
 
     def maybe_save_checkpoint(
@@ -170,8 +223,9 @@ def _wrap(owner: Any, name: str, ours: Callable) -> None:
 
 
 def main(argv: Sequence[str]) -> None:
-    run = Run()
+    run = Run(SCALE_TO_NODES.value)
     _wrap(maxtext_utils, "get_mesh_from_config", run.get_mesh_from_config)
+    _wrap(optimizers, "get_optimizer", run.get_optimizer)
     _wrap(train_utils, "jit_train_and_eval_step", run.jit_train_and_eval_step)
     _wrap(train_utils, "create_checkpoint_manager", run.create_checkpoint_manager)
     _wrap(checkpointing, "maybe_save_checkpoint", run.maybe_save_checkpoint)
