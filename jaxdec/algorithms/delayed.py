@@ -113,8 +113,9 @@ def delayed_allreduce(
     ) -> tuple[optax.Updates, DelayedState]:
         _check_arguments(params, extra)
         last, value = state.unsent_step, extra.get("value")
-        last_weight = None if weight is None else last.weight
-        sent = divided_by_weight((_like(params, last.gradient), last.value), last.weight)
+        sent, last_weight = (_like(params, last.gradient), last.value), None
+        if weight is not None:
+            sent, last_weight = divided_by_weight(sent, last.weight), last.weight
         gradient, feedback = average.update(
             sent[0], state.feedback, weight=last_weight, overlaps_with=updates
         )
