@@ -22,7 +22,7 @@ from jaxdec import stacking, step_arguments
 from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
 from jaxdec.errors import print_warning, warn
-from jaxdec.gossip import drift, stacked, wire
+from jaxdec.gossip import drift, feedback, stacked, wire
 from jaxdec.gossip.beside import StackedMixer
 from jaxdec.gossip.buffers import Buffers, warn_of_stale_references
 from jaxdec.nodes import mean, xla_options
@@ -34,6 +34,7 @@ from jaxdec.xla import (
     in_place,
     internals,
     node_vmap,
+    overlap,
     passes,
     static_leaves,
     step_check,
@@ -140,6 +141,7 @@ class Nodes:
             A keyword argument takes the entry at its place in the signature, or else 0.
           gossip_momentum: The momentum of the gossip of `params`, as in `algorithms.decentralize`.
           disable_passes: "second_stream" keeps gossip on the CUDA stream of a node's collectives.
+            "overlap" leaves it to XLA when the hops of a delayed all-reduce start.
 
         Returns:
           A function `step(state, *args, phase, **kwargs)`, which donates the stacked state and
@@ -212,6 +214,7 @@ class Step:
         self.kind: stacked.Kind = "plain"
         self._train_step = in_place.reporting(train_step, None, ())  # It warns of lost changes.
         self._params = params
+        self._disabled = disabled
         self._mixer = None if params is None else StackedMixer(nodes.gossip, gossip_momentum)
         self._has_buffers = self._mixer is not None and self._mixer.has_buffers
         self._gossiped: list[int] = []  # The arrays of the state that the optimizer sends.
@@ -330,10 +333,11 @@ class Step:
         key = None if seed is None else jax.random.key(seed)
         round_ = stacked.Round(phase, key, [(x.shape, s) for x, s in zip(old, specs, strict=True)])
         args, axes = self._distribute(args)
+        each_node = node_vmap.vmap(self._checked_node, (0, axes), self.nodes.mesh)
+        if self._interleaves(state):
+            each_node = overlap.interleave_collectives(each_node, pins_messages=True)
         with stacked.current_round(round_):
-            new, outputs = node_vmap.vmap(self._checked_node, (0, axes), self.nodes.mesh)(
-                state, args
-            )
+            new, outputs = each_node(state, args)
         if round_.sent and self._params is not None:
             raise ValueError("params is set, but the optimizer gossips too; leave out params")
         if not round_.sent and phase is not None:
@@ -350,10 +354,14 @@ class Step:
         self.sent, self.kind = round_.sent, round_.kind
         return jax.tree.unflatten(structure, new), buffers, outputs
 
+    def _interleaves(self, state: PyTree) -> bool:
+        """Returns whether the two hops of a delayed all-reduce are spread over the step."""
+        return feedback.is_delayed(state) and "overlap" not in self._disabled
+
     def _checked_node(self, state: PyTree, args: Any) -> tuple[list[jax.Array], Any]:
         """Calls `_one_node`, and warns if it does not suit gossip."""
         # Without `jit`, `vmap` would miss the arrays that a `shard_map` closes over.
-        one_node = jax.jit(functools.partial(self._one_node))
+        one_node = jax.jit(functools.partial(self._one_node), inline=self._interleaves(state))
         sends = stacked.current_round.value.phase is not None
         places = self._places(state) if sends and self._params is not None else []
         paths, arrays = [p for p, _ in jax.tree.leaves_with_path(state)], jax.tree.leaves(state)

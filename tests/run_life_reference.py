@@ -318,7 +318,9 @@ class State:
         senders = self._present()
         links = (W if setting.participation == 1 else W + W.T) * (1 - np.eye(n))
         messages = np.count_nonzero(links[np.ix_(senders, senders)])
-        if self.problem.algorithm == "allreduce":
+        if self.problem.algorithm == "allreduce" and setting.wire_dtype is None:
+            messages = 2 * (n - 1)
+        elif self.problem.algorithm == "allreduce":
             messages, sizes = 2 * (n - 1) * n, [math.ceil(size / n) for size in sizes]
             self.sent += len(sizes) * messages / n  # A byte for the magnitude of each array.
         elif setting.graph == "complete" and not setting.has_few_bits:

@@ -136,7 +136,7 @@ def delayed_allreduce(
         step, wrapped = optax.tree.where(
             last.exists,
             applied(means, state.wrapped_state, common, age=1),
-            (optax.tree.zeros_like(params), state.wrapped_state),
+            (before, state.wrapped_state),  # In the first step, `before` is zero.
         )
         guess = jax.tree.map(guessed, own, means)
         ahead, _ = applied(guess, wrapped, optax.tree.add(common, step), age=0)

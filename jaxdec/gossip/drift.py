@@ -11,10 +11,12 @@ from jax.tree_util import keystr
 
 from jaxdec._typing import PyTree
 from jaxdec.errors import warn
+from jaxdec.gossip import feedback
 
 _EVERY = 100  # A comparison reads the state and waits for the devices.
-_ERRORS = "gradient_errors"  # The field of `allreduce.FeedbackState`.
+_WRAPPED = "wrapped_state"  # The field of `delayed.DelayedState`.
 _ACCUMULATED = "acc_grads"  # The field of `optax.MultiStepsState`.
+_ROUNDING = 1e-4  # How far the sums of arrays may differ between nodes that agree up to rounding.
 
 
 class Watch:
@@ -22,7 +24,7 @@ class Watch:
 
     def __init__(self, mesh: Mesh):
         self._updates, self._has_warned = 0, False
-        self._differ = jax.jit(_differ, out_shardings=jax.NamedSharding(mesh, jax.P()))
+        self._everywhere = jax.NamedSharding(mesh, jax.P())
 
     def after_update(self, state: PyTree) -> None:
         """Takes the stacked state after each all-reduce. All processes must call it."""
@@ -30,14 +32,18 @@ class Watch:
         self._updates += 1
         if not is_due:
             return
+        arrays, compare = _like_parameters(state), _differ
+        if feedback.is_delayed(state):  # Only the optimizers agree, and only up to rounding.
+            arrays, compare = {k: x for k, x in arrays.items() if _WRAPPED in k}, _are_apart
         with jax.transfer_guard("allow"):
-            differs = jax.device_get(self._differ(_like_parameters(state)))
+            differs = jax.device_get(jax.jit(compare, out_shardings=self._everywhere)(arrays))
         if names := [name for name in differs if differs[name]]:
             self._has_warned = True
             warn(
                 f"state{names[0]} differs between nodes, and an all-reduce of gradients never "
                 "mends that; let no update depend on a node's own loss or key, and with phase=None "
-                "accumulate first: optax.MultiSteps(optax.chain(mean_gradients(gossip), tx), k)"
+                "accumulate first: optax.MultiSteps(optax.chain(mean_gradients(gossip), tx), k), "
+                "or optax.MultiSteps(delayed_allreduce(tx, gossip), k)"
             )
 
 
@@ -48,19 +54,24 @@ def _like_parameters(state: PyTree) -> dict[str, jax.Array]:
         for path, x in jax.tree.leaves_with_path(state)
         if isinstance(x, jax.Array) and jnp.issubdtype(x.dtype, jnp.floating)
     }
-    shapes = {x.shape for name, x in arrays.items() if _ERRORS in name}
+    shapes = {x.shape for name, x in arrays.items() if feedback.ERRORS in name}
     # Matrices are preferred, because a node's own batch statistics have the shapes of biases.
     shapes = {shape for shape in shapes if len(shape[1:]) > 1} or shapes
     return {
         name: x
         for name, x in arrays.items()
-        if x.shape in shapes and _ERRORS not in name and _ACCUMULATED not in name
+        if x.shape in shapes and feedback.ERRORS not in name and _ACCUMULATED not in name
         if jax.typeof(x).memory_space == jax.memory.Space.Device
     }
 
 
 def _differ(arrays: dict[str, jax.Array]) -> dict[str, jax.Array]:
     return {name: jnp.ptp(jax.vmap(_checksum)(x)) > 0 for name, x in arrays.items()}
+
+
+def _are_apart(arrays: dict[str, jax.Array]) -> dict[str, jax.Array]:
+    sums = {name: abs(x).sum(tuple(range(1, x.ndim)), float) for name, x in arrays.items()}
+    return {name: jnp.ptp(x) > _ROUNDING * x.max() for name, x in sums.items()}
 
 
 def _checksum(x: jax.Array) -> jax.Array:

@@ -75,6 +75,12 @@ def mean(
     return means, jax.tree.map(functools.partial(jnp.where, is_finite), new, errors)
 
 
+def is_delayed(state: PyTree) -> bool:
+    """Returns whether a state contains that of `algorithms.delayed_allreduce`."""
+    paths = (path for path, _ in jax.tree.leaves_with_path(state))
+    return any(jax.tree_util.GetAttrKey(UNSENT) in path for path in paths)
+
+
 def bytes_sent(tree: PyTree, n: int) -> float:
     """Returns the bytes that each of `n` nodes sends to average gradients like `tree`."""
     arrays = [x for x in jax.tree.leaves(tree) if x.size]

@@ -118,6 +118,23 @@ def test_a_host_sends_few_bits_once_and_while_it_computes(options, least):
     assert overlap(step) >= least
 
 
+@pytest.mark.weekly("one device")
+@pytest.mark.parametrize(
+    ("hosts", "fields"),
+    [("2x4", {"mesh": {"data": 4}}), ("2x1", {"accumulate": 4})],
+    ids=["four devices", "one device"],
+)
+def test_both_hops_of_a_delayed_all_reduce_overlap(hosts, fields):
+    target = targets.find(f"cuda:a100:{hosts}")
+    delayed = {"wire_dtype": "int4", "algorithm": {"name": "allreduce", "delayed": True}}
+    run = built(target, nodes=2, **delayed, **fields)
+    step = audit_run(run, target).phases[0].schedule
+    hops = sorted(step.transfers, key=lambda x: x.host_bytes)[-2:]
+    assert sum(x.host_bytes for x in hops) > 0.99 * step.host_bytes
+    assert min(step.share_in_flight([x]) for x in hops) >= 0.25
+    assert step.share_in_flight(hops) >= 0.95
+
+
 def test_des_loc_is_silent_in_most_steps_and_overlaps_in_the_others():
     methods.des_loc()
     target = targets.find("cuda:a100:2x4")

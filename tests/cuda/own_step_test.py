@@ -228,3 +228,39 @@ def test_gossip_overlaps_with_microbatches_whose_gradient_is_clipped(wire_dtype)
 
     found = jaxdec.audit_step(build, "cuda:h100:2x2", link="100Gbit/s")["phases"][0]["predicted"]
     assert found["exposed_s"] < 0.1 * found["transfer_s"]
+
+
+@pytest.mark.weekly("unrolled")
+@pytest.mark.parametrize("layout", ["scanned", "unrolled"])
+def test_both_hops_of_a_delayed_all_reduce_overlap_with_the_step(layout):
+    def build(devices):
+        mesh = jax.sharding.Mesh(devices.reshape(4, 2), ("node", "data"))
+        jax.set_mesh(mesh)
+        nodes = jaxdec.Nodes(mesh, jaxdec.topology.complete(4), wire_dtype="int4")
+        tx = jaxdec.algorithms.delayed_allreduce(optax.sgd(0.1), nodes.gossip)
+        weights = [abstract(mesh, (WIDTH, WIDTH), None, "data")] * LAYERS
+        if layout == "scanned":
+            weights = abstract(mesh, (LAYERS, WIDTH, WIDTH), None, "data")
+        [like, *_] = jax.tree.leaves(weights)
+
+        def train_step(state, x):
+            w, opt_state = state
+            grads = jax.grad(loss)(w, x, lambda x: jax.lax.with_sharding_constraint(x, P("data")))
+            updates, opt_state = tx.update(grads, opt_state, w)
+            return optax.apply_updates(w, updates), opt_state
+
+        def placed(x):
+            return x.update(sharding=like.sharding if x.ndim else jax.NamedSharding(mesh, P()))
+
+        state = weights, jax.tree.map(placed, jax.eval_shape(tx.init, weights))
+        return (
+            nodes.jit(train_step),
+            nodes.stack(state),
+            abstract(mesh, (2**18, WIDTH), ("node", "data")),
+        )
+
+    found = jaxdec.audit_step(build, "cuda:a100:4x2", link="10Gbit/s")["phases"][0]
+    times = found["predicted"]
+    assert found["host_bytes"] <= 1.01 * found["least_host_bytes"]
+    assert times["transfer_s"] > 0.3 * times["compute_s"]
+    assert times["step_s"] <= 1.1 * max(times["compute_s"], times["transfer_s"]), times

@@ -771,6 +771,33 @@ def test_a_run_on_the_virtual_clock_keeps_its_meaning(seed, tmp_path):
     check_life(*_first_decided(lambda: _draw_on_clock(rng), _predict), tmp_path)
 
 
+def _draw_delayed(rng):
+    life = _draw_life(rng, Model.draw(rng))
+    fixed = dict(graph="ring", participation=1.0, local_steps=None, rate_decays=False)
+    fixed |= dict(wire_dtype=None, gossip_momentum=None)
+    calls = [x._replace(setting=dataclasses.replace(x.setting, **fixed)) for x in life.calls]
+    return life._replace(algorithm="allreduce", is_wrapped=False, calls=calls, spread=0.0)
+
+
+@seeds(3)
+def test_a_delayed_all_reduce_keeps_its_meaning(seed, tmp_path, monkeypatch):
+    def step(s, t, X, G, W, lr, *, momentum, delayed):
+        common, mean = X - s["ahead"], G
+        if "unsent" in s:
+            mean = s["unsent"].mean(0) + 0 * G
+            s["m"] = momentum * s["m"] + mean
+            common = common - lr * s["m"]
+        own = min(1, 2 / len(X) ** 0.5)
+        s.update(unsent=G, ahead=-lr * (momentum * s["m"] + own * G + (1 - own) * mean))
+        return common + s["ahead"]
+
+    options = {"momentum": 0.5, "delayed": True}
+    rng = random.Random(seed)
+    lives = [_draw_delayed(rng) for _ in range(20)]
+    monkeypatch.setitem(reference.ALGORITHMS, "allreduce", (step, 1, options))
+    check_life(*_first_decided(lives.pop, _predict), tmp_path)
+
+
 def _draw_peer(rng, outer):
     """Fails, resumes and is restored between blocks, since a peer repeats a block that it began."""
     life = _draw_life(rng, Model.draw(rng))
