@@ -335,7 +335,7 @@ class Step:
         args, axes = self._distribute(args)
         each_node = node_vmap.vmap(self._checked_node, (0, axes), self.nodes.mesh)
         if self._interleaves(state):
-            each_node = overlap.interleave_collectives(each_node, pins_messages=True)
+            each_node = overlap.interleave_collectives(each_node, delayed=True)
         with stacked.current_round(round_):
             new, outputs = each_node(state, args)
         if round_.sent and self._params is not None:

@@ -174,7 +174,7 @@ class Run:
         shares: Any = compiler.INTERLEAVE_ARGS.get(platform, {}) if hierarchical else {}
         is_delayed = self.settings.algorithm.delayed and self.placement.mesh is not None
         has_two_hops = is_delayed and self.gossip.few_bits == 4
-        shares = {"pins_messages": True} if has_two_hops else shares
+        shares = {"delayed": True} if has_two_hops else shares
         interleave: Any = functools.partial(overlap.interleave_collectives, **shares)
         objective = self.mesh_objective
         overlapped, unrolled_ends = None, False

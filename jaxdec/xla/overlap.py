@@ -43,7 +43,7 @@ def interleave_collectives(
     edge: float | None = None,
     *,
     prepares_again: bool = True,
-    pins_messages: bool = False,
+    delayed: bool = False,
 ) -> Callable[..., Any]:
     """Returns `step` with optimization barriers that spread its collectives over its computation.
 
@@ -67,14 +67,15 @@ def interleave_collectives(
         fraction is proportional to the bytes that it sends.
       prepares_again: Whether to recompute cheap inputs, such as slices and casts, for each stage
         instead of keeping them in memory.
-      pins_messages: Whether the computation waits until each stage's message is ready. Otherwise,
-        XLA may encode a message only after the next loop.
+      delayed: Whether the chain is a delayed all-reduce. The optimizer update needs its result, and
+        so does not count. The computation waits until each stage's message is ready, or XLA might
+        encode it only after the next loop.
     """
 
     @functools.wraps(step)
     def interleaved(*args: Any, **static: Any) -> Any:
         closed, shapes = jax.make_jaxpr(functools.partial(step, **static), return_shape=True)(*args)
-        results = _evaluate(closed, jax.tree.leaves(args), edge, prepares_again, pins_messages)
+        results = _evaluate(closed, jax.tree.leaves(args), edge, prepares_again, delayed)
         return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
     return interleaved
@@ -133,7 +134,7 @@ def _evaluate(
     arguments: Sequence[Any],
     edge: float | None,
     prepares_again: bool,
-    pins_messages: bool,
+    delayed: bool,
 ) -> list[Any]:
     if not passes.understands("overlap", closed.jaxpr):
         return core.jaxpr_as_fun(closed)(*arguments)
@@ -179,7 +180,8 @@ def _evaluate(
 
     run(parts.preparing)
     begin, received = 0, list[Any]()
-    starts = _starts(parts.stages, cuts.done[-1], 2 * FLOPS_A_BYTE * bytes_of(results), edge)
+    update = 0 if delayed else 2 * FLOPS_A_BYTE * bytes_of(results)
+    starts = _starts(parts.stages, cuts.done[-1], update, edge)
     for stage, work in zip(parts.stages, starts, strict=True):
         held = _needed(received, stage)
         end, frontier = cuts.at(work) if held else (begin, [])
@@ -188,9 +190,9 @@ def _evaluate(
             barrier(between)
             begin = middle
         run(parts.independent[begin:end])
-        if pins_messages and held and end == 0:  # Nothing is computed yet, so hold the inputs.
+        if delayed and held and end == 0:  # Nothing is computed yet, so hold the inputs.
             frontier = _floating(_needed(given, parts.independent))
-        if frontier and pins_messages:
+        if frontier and delayed:
             sends = list(filter(_sends, stage))
             leading = [each for each in stage if not _sends(each)]
             run_after([*held, *frontier], leading)
