@@ -66,20 +66,30 @@ class Row:
 _FAST = functools.partial(gpt2_small.get_config, "fast")
 _INT2 = {"wire_dtype": "int2", "algorithm.scale_to_nodes": True, "gossip_momentum": 0.95}
 _INT4 = {"wire_dtype": "int4", "algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
+_DELAYED = _INT4 | {"algorithm.delayed": True}
 ROWS = {
     "`gpt2_small`": Row(gpt2_small.get_config, "a100:4x4"),
     "`gpt2_small:fast`": Row(_FAST, "a100:4x4", like="`gpt2_small`"),
     "`gpt2_small:fast`, int2": Row(_FAST, "a100:4x4", _INT2, "`gpt2_small`"),
     "`gpt2_small:fast`, all-reduce in int4": Row(_FAST, "a100:4x4", _INT4, "`gpt2_small`"),
+    "`gpt2_small:fast`, delayed all-reduce in int4": Row(
+        _FAST, "a100:4x4", _DELAYED, "`gpt2_small`"
+    ),
     "`llama:1b`": Row(llama.get_config, "h100:4x8"),
     "`llama:1b`, bfloat16": Row(
         llama.get_config, "h100:4x8", {"wire_dtype": "bfloat16"}, "`llama:1b`"
     ),
     "`llama:1b`, int2": Row(llama.get_config, "h100:4x8", _INT2, "`llama:1b`"),
     "`llama:1b`, all-reduce in int4": Row(llama.get_config, "h100:4x8", _INT4, "`llama:1b`"),
+    "`llama:1b`, delayed all-reduce in int4": Row(
+        llama.get_config, "h100:4x8", _DELAYED, "`llama:1b`"
+    ),
     "`llama:1b`, 16 hosts, int2": Row(llama.get_config, "h100:16x8", _INT2 | {"nodes": 16}),
     "`llama:1b`, 16 hosts, all-reduce in int4": Row(
         llama.get_config, "h100:16x8", _INT4 | {"nodes": 16}, "`llama:1b`, 16 hosts, int2"
+    ),
+    "`llama:1b`, 16 hosts, delayed all-reduce in int4": Row(
+        llama.get_config, "h100:16x8", _DELAYED | {"nodes": 16}, "`llama:1b`, 16 hosts, int2"
     ),
     "`imagenet_decentlam`, atc": Row(imagenet_decentlam.get_config, "a100:8x1"),
     "`imagenet_decentlam`, awc": Row(
