@@ -33,6 +33,7 @@ from jaxdec.xla import (
     cudnn,
     in_place,
     internals,
+    jaxpr_edit,
     node_vmap,
     overlap,
     passes,
@@ -361,11 +362,12 @@ class Step:
     def _checked_node(self, state: PyTree, args: Any) -> tuple[list[jax.Array], Any]:
         """Calls `_one_node`, and warns if it does not suit gossip."""
         # Without `jit`, `vmap` would miss the arrays that a `shard_map` closes over.
-        one_node = jax.jit(functools.partial(self._one_node), inline=self._interleaves(state))
+        one_node = jax.jit(functools.partial(self._one_node))
         sends = stacked.current_round.value.phase is not None
         places = self._places(state) if sends and self._params is not None else []
         paths, arrays = [p for p, _ in jax.tree.leaves_with_path(state)], jax.tree.leaves(state)
-        found = step_check.read(one_node.trace(state, args), len(arrays), places)
+        traced = one_node.trace(state, args)
+        found = step_check.read(traced, len(arrays), places)
         self._gossiped = sorted(found.gossiped)
         if found.repeated and not any(map(_accumulates, jax.tree.leaves(state, _accumulates))):
             warn(
@@ -381,6 +383,8 @@ class Step:
                 f"state{keystr(paths[frozen[0]])}, which train_step does not change; give only "
                 f"the trained ones to {'params=' if places else 'the optimizer that gossips'}"
             )
+        if self._interleaves(state):  # The hops must not be hidden in a call.
+            return jaxpr_edit.evaluate(traced.jaxpr, traced.out_info, state, args)
         return one_node(state, args)
 
     def _one_node(self, state: PyTree, args: Any) -> tuple[list[jax.Array], Any]:

@@ -31,7 +31,7 @@ _BUCKET = 2**23  # The entries per transfer. Each leaves as soon as its gradient
 class _Exchange(NamedTuple):
     """What a device holds between the stages of an all-reduce."""
 
-    share: jax.Array | None  # The factor on this node's gradients, if nodes have weights.
+    share: jax.Array | None  # [1]; the factor on this node's gradients, if nodes have weights.
     agreed: Arrays  # The magnitudes of each array.
     sent: Arrays  # Each array in 4 bits, with one row for each node.
     exact: Arrays  # The mean of this node's row of each array, once it is known.
@@ -67,7 +67,8 @@ def mean(
         in_buckets = functools.partial(_in_buckets, axes)
         means, new = on_shards(in_buckets, lambda *same: same, weight, gradients, errors)
     else:
-        *before, last = (functools.partial(f, axes) for f in (_begin, *_HOPS, _finish))
+        before = [functools.partial(f, axes) for f in (_begin, *_HOPS)]
+        last = functools.partial(_finish, axes)
         trees = gradients, errors, after
         means, new, _ = on_shards(last, lambda *same: same, weight, *trees, before=before)
     # In a step that overflows, even the finite entries may be huge, and so would be their errors.
@@ -103,8 +104,9 @@ def _in_buckets(
     buckets = -(-sum(x.size for x in wide) // _BUCKET)
     means, lost = [], []
     for bucket in partition_leaves(wide, buckets, cuts_leaves=False):
-        shared, *lists = ([x[i] for i, _, _ in bucket] for x in (spare, gradients, errors))
-        averages, new = stages.in_turn(steps, shared, share, *lists)
+        members = [i for i, _, _ in bucket]
+        lists = ([arrays[i] for i in members] for arrays in (gradients, errors))
+        averages, new = stages.in_turn(steps, [spare[i] for i in members], share, *lists)
         means += averages
         lost += new
     return means, lost
@@ -129,12 +131,12 @@ def _share(axes: str | Axes, weight: jax.Array | None) -> jax.Array | None:
     if weight is None:
         return None
     total = lax.psum(weight, axes)
-    return lax.axis_size(axes) * weight / jnp.where(total == 0, 1, total)
+    return jnp.atleast_1d(lax.axis_size(axes) * weight / jnp.where(total == 0, 1, total))
 
 
 def _widened(x: jax.Array, share: jax.Array | None = None) -> jax.Array:
     wide = x.astype(wire.sum_dtype(x.dtype))
-    return wide if share is None else wide * share.astype(wide.dtype)
+    return wide if share is None else wide * share[0].astype(wide.dtype)
 
 
 def _in_units(agreed: jax.Array, x: jax.Array, error: jax.Array, n: int) -> jax.Array:

@@ -1,15 +1,15 @@
 """Runs the stages of an exchange on each device's shards of some arrays.
 
 Every stage is a function `stage(spare, own, *lists)`. `own` is a number of the node for the first
-stage, and for each later one what the previous stage has returned on the same device. The last
-stage returns lists like `lists`.
+stage, and for each later one what the previous stage has returned on the same device: a pytree of
+arrays with at least one axis. The last stage returns lists like `lists`.
 """
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 
 Stage = Callable[..., Any]
 
@@ -42,18 +42,17 @@ def on_devices(
     axes = tuple(name for name in mesh.axis_names if name not in mesh.manual_axes)
     own: Any = numbers
     own_spec = jax.P() if mesh.manual_axes else jax.P("node")
-    for i, stage in enumerate(stages, 1):
-        is_last = i == len(stages)
 
-        def on_device(own: Any, *lists: Any, stage: Stage = stage, is_last: bool = is_last) -> Any:
-            found = stage(spare, jax.tree.map(lambda x: x[0], own), *lists)
-            return found if is_last else jax.tree.map(lambda x: x[jnp.newaxis], found)
+    def first(spare: Any, numbers: jax.Array | None, *lists: list[jax.Array]) -> Any:
+        return stages[0](spare, None if numbers is None else numbers[0], *lists)
 
+    for i, stage in enumerate([first, *stages[1:]], 1):
+        # Between two stages, the arrays of all devices are concatenated.
         own = jax.shard_map(
-            on_device,
+            functools.partial(stage, spare),
             mesh=mesh,
             in_specs=(own_spec, *[specs] * len(lists)),
-            out_specs=(specs,) * len(lists) if is_last else jax.P(axes),
+            out_specs=(specs,) * len(lists) if i == len(stages) else jax.P(axes),
             axis_names=set(axes),
             check_vma=False,
         )(own, *lists)

@@ -118,7 +118,7 @@ def test_a_host_sends_few_bits_once_and_while_it_computes(options, least):
     assert overlap(step) >= least
 
 
-@pytest.mark.weekly("one device")
+@pytest.mark.weekly("four devices")
 @pytest.mark.parametrize(
     ("hosts", "fields"),
     [("2x4", {"mesh": {"data": 4}}), ("2x1", {"accumulate": 4})],

@@ -243,10 +243,12 @@ def test_both_hops_of_a_delayed_all_reduce_overlap_with_the_step(layout):
             weights = abstract(mesh, (LAYERS, WIDTH, WIDTH), None, "data")
         [like, *_] = jax.tree.leaves(weights)
 
+        def with_input_layer(w, x):
+            return loss(w, x @ w[0], lambda x: jax.lax.with_sharding_constraint(x, P("data")))
+
         def train_step(state, x):
             w, opt_state = state
-            grads = jax.grad(loss)(w, x, lambda x: jax.lax.with_sharding_constraint(x, P("data")))
-            updates, opt_state = tx.update(grads, opt_state, w)
+            updates, opt_state = tx.update(jax.grad(with_input_layer)(w, x), opt_state, w)
             return optax.apply_updates(w, updates), opt_state
 
         def placed(x):
