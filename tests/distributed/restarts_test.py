@@ -15,6 +15,7 @@ from jaxdec.training.checkpointing import stored
 from jaxdec.training.reporting.metrics import read_records
 from tests import ROOT, seeds
 from tests.cluster import HOME, Cluster, until
+from tests.programs.counted_uses import BATCH
 
 pytestmark = pytest.mark.hosts
 
@@ -62,6 +63,14 @@ class Lab:
         start = f"jaxdec: starting on {', '.join(host.name for host in hosts)}\n"
         self.wait_for(f"{start}((?!.*jaxdec: starting).*\n)*.*training has reached", since)
 
+    def assert_is_copied_while_it_trains(self, saved):
+        line = re.search(r"rm -rf snapshot .*", (ROOT / "docs/cluster.md").read_text())[0]
+        until(lambda: self.first.start("bash", "-c", line).wait() == 0, self.job)
+        self.cluster.hosts[1].run("sh", "-c", f"cp -r backup-* {self.shared}/backup")
+        copy = jaxdec.load_arrays(self.shared / "backup")
+        assert copy.summary["steps"] >= saved
+        assert np.round(copy.params["uses"]).sum() == copy.summary["steps"] * BATCH
+
     def assert_finishes(self, steps):
         for host in self.cluster.hosts:
             host.path(f"{HOME}/hurry").touch()
@@ -95,6 +104,7 @@ def test_a_run_survives_the_loss_and_the_return_of_a_host(lab):
     lab.wait_for_training(hosts, since)
     saved = re.search(r"SIGTERM at step (\d+)", job.output())[1]
     assert re.search(rf"resuming .*step {saved}\b", job.output()[since:]), job.output()
+    lab.assert_is_copied_while_it_trains(int(saved))
     lab.assert_finishes(300)
 
 

@@ -234,11 +234,10 @@ class Job:
 
     def _supervise(self, attempt: Attempt) -> None:
         """Ends an attempt that should have other hosts."""
-        # Once the processes are connected, their watchdog notices a lost host.
-        is_watched = attempt.has_trained or attempt.facts.get("connected")
-        self._hosts.survey(attempt.hosts if is_watched else ())
+        # During training, the watchdog of the processes notices a lost host.
+        self._hosts.survey(attempt.hosts if attempt.has_trained else ())
         if not attempt.has_trained:
-            if not is_watched and any(self._hosts.misses[host] > 1 for host in attempt.hosts):
+            if any(self._hosts.misses[host] > 1 for host in attempt.hosts):
                 attempt.abort()
             return
         self._hosts.misses |= dict.fromkeys(attempt.hosts, 0)
