@@ -246,8 +246,10 @@ def abort(failure: str) -> None:
 
     Any thread may call this.
     """
-    end: Callable[[str], None] = end_process if _watch is None else _watch.abort
-    end(f"process {jax.process_index()} on {socket.gethostname()} {failure}")
+    reason = f"process {jax.process_index()} on {socket.gethostname()} {failure}"
+    if _watch is None:
+        end_process(reason)
+    _watch.abort(reason)
 
 
 def barrier() -> None:

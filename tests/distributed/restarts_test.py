@@ -66,7 +66,9 @@ class Lab:
     def assert_is_copied_while_it_trains(self, saved):
         line = re.search(r"rm -rf snapshot .*", (ROOT / "docs/cluster.md").read_text())[0]
         until(lambda: self.first.start("bash", "-c", line).wait() == 0, self.job)
-        self.cluster.hosts[1].run("sh", "-c", f"cp -r $(ls -d backup-* | tail -1) {self.shared}/backup")
+        self.cluster.hosts[1].run(
+            "sh", "-c", f"cp -r $(ls -d backup-* | tail -1) {self.shared}/backup"
+        )
         copy = jaxdec.load_arrays(self.shared / "backup")
         assert (step := max(stored.steps(self.shared / "backup"))) >= saved
         assert np.round(copy.params["uses"]).sum() == step * BATCH
