@@ -1,5 +1,8 @@
 """The GPT of `gpt.py` with separate matrices for Muon, as a config file for `jaxdec sweep`."""
 
+import functools
+from collections.abc import Callable
+
 import optax
 from ml_collections import ConfigDict
 
@@ -12,21 +15,26 @@ __all__ = ["get_config", "sweep", "task"]
 NAMES = "embedding", "query", "key", "value", "out", "up", "down", "head"
 
 
-def delayed_muon(
-    gossip: jaxdec.Gossip,
-    learning_rate: optax.Schedule,
-    b1: float,
-    b2: float,
-    weight_decay: float,
-    clip_norm: float,
-) -> optax.GradientTransformation:
-    alone = jaxdec.Gossip(jaxdec.topology.isolated(1))
-    options = dict(b1=b1, b2=b2, weight_decay=weight_decay, clip_norm=clip_norm)
-    inner = jaxdec.algorithms.muon_adamw(alone, learning_rate, **options)
-    return jaxdec.algorithms.delayed_allreduce(inner, gossip)
+def register(name: str, wrapper: Callable[..., optax.GradientTransformation]) -> None:
+    """Registers `wrapper(inner, gossip)` around one node's Muon."""
+
+    def algorithm(
+        gossip: jaxdec.Gossip,
+        learning_rate: optax.Schedule,
+        b1: float,
+        b2: float,
+        weight_decay: float,
+        clip_norm: float,
+    ) -> optax.GradientTransformation:
+        alone = jaxdec.Gossip(jaxdec.topology.isolated(1))
+        options = dict(b1=b1, b2=b2, weight_decay=weight_decay, clip_norm=clip_norm)
+        return wrapper(jaxdec.algorithms.muon_adamw(alone, learning_rate, **options), gossip)
+
+    jaxdec.algorithms.register(name, algorithm)
 
 
-jaxdec.algorithms.register("delayed_muon", delayed_muon)
+register("delayed_muon", jaxdec.algorithms.delayed_allreduce)
+register("gossip_muon", functools.partial(jaxdec.algorithms.decentralize, gossip_momentum=0.95))
 
 
 def task(config: ConfigDict) -> jaxdec.Task:

@@ -1,6 +1,6 @@
-"""Measures how many more tokens than all-reduce gossip needs for the same loss.
+"""Measures how many more tokens than an exact all-reduce other methods need for the same loss.
 
-Run: python -m experiments.token_cost.run   (with Python 3.12, whose standard library is the corpus)
+Run: python -m experiments.token_cost.run   (with Python 3.12.1, whose library is the corpus)
 
 Every run is trained by `jaxdec sweep`. Finished runs are in results.jsonl, and are skipped.
 """
@@ -46,6 +46,7 @@ LAYOUTS: dict[str, dict[str, Any]] = {
     FOUR_INT4: ALLREDUCE_ADAM | {"nodes": 4, "wire_dtype": "int4"},
     SIXTEEN_INT4: ALLREDUCE_ADAM | {"nodes": 16, "wire_dtype": "int4"},
 }
+DELAYED = "delayed all-reduce in int4"
 UNCHANGED, RULE, MOMENTUM = "unchanged settings", "the rule", "the rule and momentum"
 OPTIONS: dict[str, dict[str, Any]] = {
     UNCHANGED: {},
@@ -68,7 +69,7 @@ LAYOUTS |= {
 
 def delayed(nodes: int) -> str:
     """Names the delayed all-reduce in int4."""
-    return f"{nodes} nodes, delayed all-reduce in int4"
+    return f"{nodes} nodes, {DELAYED}"
 
 
 LAYOUTS |= {
@@ -77,10 +78,9 @@ LAYOUTS |= {
     for nodes in (4, 16, 64)
 }
 MUON_GOSSIP = "16 nodes, gossip in int2 with momentum"
-_MUON = {"algorithm.name": "muon_adamw"}
 MUON_LAYOUTS: dict[str, dict[str, Any]] = {
-    ALL_REDUCE: _MUON | {"nodes": 1},
-    MUON_GOSSIP: _MUON | {"nodes": 16, "wire_dtype": "int2", "gossip_momentum": 0.95},
+    ALL_REDUCE: {"algorithm.name": "muon_adamw", "nodes": 1},
+    MUON_GOSSIP: {"algorithm.name": "gossip_muon", "nodes": 16, "wire_dtype": "int2"},
     delayed(16): {"algorithm.name": "delayed_muon", "nodes": 16, "wire_dtype": "int4"},
 }
 # Other layouts that are not tuned have all-reduce's setting.
@@ -109,13 +109,12 @@ class Scale(NamedTuple):
     config: str = "gpt.py"
     searches: bool = True  # Otherwise the layouts keep the settings of `starts`.
     layouts: dict[str, dict[str, Any]] = LAYOUTS
-    folder: pathlib.Path = HERE  # Runs in one folder are from one kind of machine.
+    folder: pathlib.Path = HERE  # The runs of one folder are from the same machine.
 
 
 MAIN = "248,064 parameters, 4,800 steps"
 SHORT = "61,440 parameters, 1,200 steps"
 LARGE_BATCHES = "61,440 parameters, 600 steps of 512 rows"
-BUILT_IN = "the built-in GPT, 5,000 steps"
 BASE = "61,440 parameters, 20 tokens each"
 SCALES = {
     MAIN: Scale(
@@ -142,7 +141,7 @@ SCALES = {
         [untuned(16, x) for x in OPTIONS],
         seeds=SEEDS[:1],
     ),
-    BUILT_IN: Scale(
+    "the built-in GPT, 5,000 steps": Scale(
         {"model.layers": 4, "model.width": 64, "algorithm.b1": 0.9},
         5000,
         "algorithm.weight_decay",
@@ -185,10 +184,8 @@ SCALES |= {
         folder=HERE / "delayed",
     )
     for title, tuned, nodes in (
-        (MAIN, (0.004, 0.03), (16, 4)),
-        (SHORT, (0.01, 0.01), (16, 64)),
+        (SHORT, (0.01, 0.01), (4, 16, 64)),
         (LARGE_BATCHES, (0.016, 0.3), (16,)),
-        (BUILT_IN, (0.004, 0.03), (16,)),
     )
 }
 MUON = "61,440 parameters, 1,200 steps of Muon"
@@ -307,11 +304,12 @@ def _row(cell: Cell, results: Results) -> list[str]:
 
 def tables() -> dict[str, str]:
     """Returns the README's tables."""
-    results, found = Results(HERE), {}
+    found = {}
     for title, scale in SCALES.items():
+        results = Results(scale.folder)
         header = [title, "test loss", "cost in tokens", f"rate, {GRIDS[scale.tunes][0]}"]
         found[title] = markdown(header, [_row(cell, results) for cell in cells(title)])
-    gains = []
+    gains, results = [], Results(HERE)
     for nodes in (4, 16):
         both, alone = (Cell(MAIN, untuned(nodes, x)).losses(results) for x in (MOMENTUM, RULE))
         gains.append([str(nodes), difference(both, alone, 4)])
@@ -332,14 +330,14 @@ def predicted(title: str) -> dict[str, dict[int, float]]:
     audits = read_lines(HERE.parent / "overlap")
     steps = {(x["model"], x["method"]): x["step_s"] for x in audits}
     hosts, baseline, recipe = CLUSTERS[title]
-    in_int4 = Cell(BASE, {4: FOUR_INT4, 16: SIXTEEN_INT4}[hosts])
+    with_a_delay = Cell(with_delay(SHORT), delayed(hosts))
     times = {}
     for name, row, cell in (
         (BASELINE, (baseline, "all-reduce"), Cell(BASE, ALL_REDUCE)),
         ("gossip in int2", (f"{recipe}, int2", "gossip"), Cell(MAIN, untuned(hosts, MOMENTUM))),
-        ("all-reduce in int4", (f"{recipe}, all-reduce in int4", "gossip"), in_int4),
+        (DELAYED, (f"{recipe}, {DELAYED}", "gossip"), with_a_delay),
     ):
-        cost = costs(cell, Results(HERE)).mean()
+        cost = costs(cell, Results(SCALES[cell.scale].folder)).mean()
         times[name] = {int(gbits): cost * seconds for gbits, seconds in steps[row].items()}
     return times
 

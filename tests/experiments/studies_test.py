@@ -344,6 +344,10 @@ def test_plan_and_audit_use_the_measured_cost_in_tokens():
     ):
         costs = study.costs(study.Cell(short, study.untuned(64, name)), studies.Results(study.HERE))
         assert table[64] == pytest.approx(costs.mean(), abs=0.005)
+    for nodes in 4, 16, 64:
+        cell = study.Cell(study.with_delay(short), study.delayed(nodes))
+        costs = study.costs(cell, studies.Results(study.SCALES[cell.scale].folder))
+        assert token_cost.DELAYED[nodes] == pytest.approx(costs.mean(), abs=0.005)
     for layout, assumed in (
         (study.FOUR_INT2, token_cost.measured(4) * token_cost.GOSSIP_IN_FEW_BITS),
         (study.SIXTEEN_INT4, token_cost.ALL_REDUCE_IN_INT4),
