@@ -54,11 +54,20 @@ class Links:
 
 
 def _units(sizes):
-    """Returns the units of the columns, with three significant bits."""
+    """Returns the unit of each column, or in a narrow array of each entry."""
     if np.prod(sizes.shape[1:-1]) < 8:
         return 1
+    matrices = sizes.reshape(len(sizes), -1, sizes.shape[-1])
+    if sizes.shape[-1] >= 16:
+        return _of_columns(matrices)
+    of_rows = _of_columns(matrices.mT).reshape(*sizes.shape[1:-1], 1)
+    return np.minimum(_of_columns(matrices), of_rows)
+
+
+def _of_columns(matrices):
+    """Returns the units of the columns, with three significant bits."""
     units = 2.0**-14
-    for matrix in sizes.reshape(len(sizes), -1, sizes.shape[-1]):
+    for matrix in matrices:
         for columns in matrix.max(0), sum(row / (row.sum() or 1) for row in matrix):
             units = np.maximum(units, columns / (columns.max() or 1))
     fraction, exponent = np.frexp(units)

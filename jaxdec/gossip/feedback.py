@@ -86,7 +86,7 @@ def bytes_sent(tree: PyTree, n: int) -> float:
     """Returns the bytes that each of `n` nodes sends to average gradients like `tree`."""
     arrays = [x for x in jax.tree.leaves(tree) if x.size]
     one_slice = (jax.ShapeDtypeStruct((-(-x.size // n),), x.dtype) for x in arrays)
-    agreed = sum(-(-(1 + magnitudes.columns(x.shape)) // n) for x in arrays)
+    agreed = sum(-(-magnitudes.size(x.shape) // n) for x in arrays)
     return 2.0 * (n - 1) * (agreed + sum(wire.message_bytes(_INT4, x) for x in one_slice))
 
 

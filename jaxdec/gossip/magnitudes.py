@@ -7,6 +7,8 @@ Each node describes its array in a few bytes, and all nodes use the maximum of e
   its error must not return.
 - Each further byte is the unit of a column, which is an index of the last axis. Without units, a
   few huge columns would set the scale of every block, and all other entries would round to zero.
+- In a narrow array, one block spans many rows, so each row has a unit too. An entry then takes the
+  smaller of its two units.
 """
 
 import math
@@ -16,26 +18,41 @@ import jax.numpy as jnp
 from jax import lax
 
 _FEWEST_ROWS = 8  # A byte per column costs as much as two more rows.
+_NARROW = 16  # With fewer columns, rows have units.
 _UNIT = jnp.float8_e5m2  # Its bytes sort like its values, and it multiplies decoded values exactly.
 
 
-def columns(shape: tuple[int, ...]) -> int:
-    """Returns the number of units for an array of this shape."""
-    return shape[-1] if math.prod(shape[:-1]) >= _FEWEST_ROWS else 0
+def size(shape: tuple[int, ...]) -> int:
+    """Returns the number of bytes that describe an array of this shape."""
+    return 1 + sum(_counts(shape))
+
+
+def _counts(shape: tuple[int, ...]) -> tuple[int, int]:
+    """Returns the numbers of units for columns and for rows."""
+    rows = math.prod(shape[:-1])
+    if rows < _FEWEST_ROWS:
+        return 0, 0
+    return shape[-1], rows if shape[-1] < _NARROW else 0
 
 
 def described(gradient: jax.Array, error: jax.Array) -> jax.Array:
-    """Returns this node's `1 + columns(gradient.shape)` bytes."""
+    """Returns this node's `size(gradient.shape)` bytes."""
     bits = lax.bitcast_convert_type(abs(gradient).max().astype(jnp.float32), jnp.uint32)
     exponent = (bits >> 23).astype(jnp.uint8)[jnp.newaxis]
-    if not columns(gradient.shape):
+    columns, rows = _counts(gradient.shape)
+    if not columns:
         return exponent
-    sizes = (abs(gradient) + abs(error)).reshape(-1, gradient.shape[-1])
+    sizes = (abs(gradient) + abs(error)).reshape(-1, columns)
+    of_rows = [_of_columns(sizes.T)] if rows else []
+    return jnp.concatenate([exponent, _of_columns(sizes), *of_rows])
+
+
+def _of_columns(sizes: jax.Array) -> jax.Array:
     # The peaks keep a unit from creating an outlier. Alone, they would follow a single huge row.
     peaks, shares = sizes.max(0), _divided(sizes, sizes.sum(1, keepdims=True)).sum(0)
     relative = jnp.maximum(_divided(peaks, peaks.max()), _divided(shares, shares.max()))
     rounded = jnp.maximum(relative, float(jnp.finfo(_UNIT).tiny)).astype(_UNIT)
-    return jnp.concatenate([exponent, lax.bitcast_convert_type(rounded, jnp.uint8)])
+    return lax.bitcast_convert_type(rounded, jnp.uint8)
 
 
 def _divided(x: jax.Array, y: jax.Array) -> jax.Array:
@@ -53,7 +70,11 @@ def without_spike(agreed: jax.Array, error: jax.Array, n: int) -> jax.Array:
 
 def units(agreed: jax.Array, like: jax.Array) -> jax.Array:
     """Returns the unit of each entry of an array."""
-    if not columns(like.shape):
+    columns, rows = _counts(like.shape)
+    if not columns:
         return jnp.ones_like(like)
-    found = lax.bitcast_convert_type(agreed[1:], _UNIT)
-    return jnp.broadcast_to(found.astype(like.dtype), like.shape)
+    found = lax.bitcast_convert_type(agreed[1:], _UNIT).astype(like.dtype)
+    of_columns = jnp.broadcast_to(found[:columns], like.shape)
+    if not rows:
+        return of_columns
+    return jnp.minimum(of_columns, found[columns:].reshape(*like.shape[:-1], 1))

@@ -125,13 +125,23 @@ def test_a_spike_does_not_return_in_later_means(steps):
 
 
 @pytest.mark.parametrize("factor", [0, 300])
-@pytest.mark.parametrize("channel", [np.s_[..., 7], np.s_[..., 7, :]], ids=["column", "row"])
-def test_a_dead_or_huge_channel_leaves_the_others_precise(channel, factor):
-    G = noise(4, 6, 16, 256)
+@pytest.mark.parametrize(
+    ("shape", "channel"),
+    [((16, 256), np.s_[..., 7]), ((16, 256), np.s_[..., 7, :]), ((64, 8), np.s_[..., 7, :])],
+    ids=["column", "row", "narrow row"],
+)
+def test_a_dead_or_huge_channel_leaves_the_others_precise(shape, channel, factor):
+    G = noise(4, 6, *shape)
     G[channel] *= factor
     errors = np.array(all_reduced(G)) - G.mean(0)
     errors[channel] = 0
     assert errors.std() < 0.2  # The means themselves have 0.5.
+
+
+def test_the_all_reduce_of_a_narrow_array_follows_numpy():
+    G = noise(4, 1, 2, 48, 4) * np.exp(noise(1, 1, 2, 48, 1, seed=1))
+    expected, _ = reference.all_reduce(G[:, 0], np.zeros_like(G[:, 0]))
+    reference.assert_close(all_reduced(G)[0], expected)
 
 
 def test_columns_that_are_rarely_used_stay_precise_on_many_nodes():
