@@ -112,6 +112,7 @@ def test_a_restored_run_is_interrupted_and_resumes_to_the_bit(method, tmp_path):
         (dict(clock={"enabled": False, "seconds": 1.0}), "'spmd' ignores clock.seconds=1.0"),
         (dict(engine="async", lift="mesh"), "'async' ignores lift='mesh'"),
         (dict(engine="async", topology=FAILING), "'async' ignores topology.drop_probability=0.3"),
+        (dict(checkpoint_minutes=5, clock={}), "'dpsgd' ignores checkpoint_minutes=5"),
         (dict(algorithm="allreduce", topology=FAILING), "all-reduce ignores topology.drop_prob"),
         (dict(topology=FAILING | OWN_GRAPH), "own graph ignores topology.drop_probability"),
         (dict(optimizer="relay_sgd", topology=LAZY_TREE), "relay_sgd ignores topology.lazy"),

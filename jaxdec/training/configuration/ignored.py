@@ -39,6 +39,9 @@ def _unread(settings: Settings) -> Iterator[tuple[list[str], str]]:
     if not engine.is_one_program:
         lift = ["lift"] if settings.config.lift == "mesh" else []
         yield [*lift, "vmapped"], "remove it, or use engine='spmd'"
+    if clock.enabled or not engine.is_one_program:
+        remedy = "outer.checkpoint_minutes" if engine.uses_hub else "checkpoint_every"
+        yield ["checkpoint_minutes"], f"use {remedy}"
 
 
 def _unread_by_method(settings: Settings) -> Iterator[tuple[str, list[str], str]]:
