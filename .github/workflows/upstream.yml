@@ -39,6 +39,8 @@ jobs:
         run: sed -i -E 's/,<=[0-9.]+"/"/' pyproject.toml && rm constraints/py313.txt
       - run: .ci/install-packages
       - run: python .ci/check_install.py
+      - name: Install Keras, for the manual's custom loop
+        run: make EXTRAS=dev,audit-tpu install && .venv/bin/uv pip install --python .venv keras
       - run: make EXTRAS=dev,audit-tpu test-all
         if: ${{ !cancelled() }}
       - run: make --keep-going test-core test-maxtext

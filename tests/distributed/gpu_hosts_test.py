@@ -49,6 +49,7 @@ def test_hosts_compile_together_and_train_as_simulated(tmp_path):
             np.testing.assert_allclose(ours[name], value, atol=1e-5, err_msg=name)
 
 
+@pytest.mark.weekly(reason="repeats the test above with another command")
 def test_hosts_compile_together_in_a_check(tmp_path):
     quick = "--sizes=1", "--repeats=1", "--steps=2", "--slow=1e-6"
     assert_compiled_together(tmp_path, "check", *quick)

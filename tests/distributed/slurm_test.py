@@ -90,6 +90,7 @@ def _losses(workdir):
     return {x["step"]: x["train/loss"] for x in runs.records(workdir) if "train/loss" in x}
 
 
+@pytest.mark.weekly(reason="a long job; the other tests here train and requeue under Slurm")
 def test_the_readme_commands_survive_a_requeue_and_reach_the_simulated_loss(cluster, tmp_path):
     block = re.search(r"## Train on a cluster.*?```sh\n(.*?)```", README, re.DOTALL)[1]
     prepare, launch, check, train = re.sub(r"#.*|\\\n", "", block).strip().splitlines()
