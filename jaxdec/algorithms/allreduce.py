@@ -42,6 +42,7 @@ def allreduce(
       weight_decay: The weight decay. It is added to the gradient for "momentum", included in the
         trust ratio for "lars" and "lamb", and decoupled for "adamw".
       decay: The parameters to decay: "all", or "matrices" for those with at least two axes.
+        That includes norm scales and biases that are stacked over layers.
       clip_norm: If set, the averaged gradient is clipped to this global norm.
       l2: The L2 coefficient. For decayed parameters X, l2 · X is added to the clipped gradient.
       delayed: Whether gradients are averaged one step late, as in `delayed_allreduce`.

@@ -226,8 +226,8 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "algorithm.decay": (
         str,
-        "Parameters to decay: 'all', or 'matrices' for those with at least two axes (Adam "
-        "variants, allreduce).",
+        "Parameters to decay: 'all', or 'matrices' for those with at least two axes, which include "
+        "norm scales and biases that are stacked over layers (Adam variants, allreduce).",
     ),
     "algorithm.clip_norm": (float, "Clips each node's gradient to this global norm."),
     "algorithm.order": (
