@@ -29,7 +29,7 @@ class DelayedState(NamedTuple):
     wrapped_state: optax.OptState  # The state of the wrapped optimizer. All nodes agree on it.
     feedback: optax.OptState  # The state of `mean_gradients`.
     unsent_step: Unsent
-    look_ahead: optax.Updates  # The parameters minus the common model; like the unsent gradient.
+    look_ahead_step: optax.Updates  # The parameters minus the common model; like `gradient`.
 
 
 def delayed_allreduce(
@@ -131,7 +131,7 @@ def delayed_allreduce(
             keywords |= {name: ours[name] for name in ours.keys() & keywords.keys()}
             return tx.update(inputs[0], wrapped, x, **keywords)
 
-        before = _like(params, state.look_ahead)
+        before = _like(params, state.look_ahead_step)
         common = optax.tree.sub(params, before)
         step, wrapped = optax.tree.where(
             last.exists,

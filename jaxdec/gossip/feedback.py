@@ -22,7 +22,7 @@ from jaxdec.gossip.rows import Arrays, Axes
 from jaxdec.xla import overlap, streams
 
 # Fields of the states in `algorithms`, for code that knows only the names of arrays.
-ERRORS, UNSENT, LOOK_AHEAD = "gradient_errors", "unsent_step", "look_ahead"
+ERRORS, UNSENT, LOOK_AHEAD = "gradient_errors", "unsent_step", "look_ahead_step"
 
 _INT4 = rows.Rows(bits=4)
 _BUCKET = 2**23  # The entries per transfer. Each leaves as soon as its gradients are ready.

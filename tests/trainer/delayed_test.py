@@ -24,7 +24,7 @@ def expected(start, targets, inner=SGD, steps=4, **options):
 
 def common_models(result):
     nodes = range(result.summary["nodes"])
-    ahead = [result.optimizer_state(i).look_ahead["kernel"] for i in nodes]
+    ahead = [result.optimizer_state(i).look_ahead_step["kernel"] for i in nodes]
     return stacked(result) - np.array(ahead, np.float32)
 
 
@@ -102,6 +102,12 @@ def test_after_a_resize_the_nodes_agree_and_apply_the_unsent_gradient(rule, tmp_
     found = common_models(fit(**DELAYED, nodes=2, steps=5, restore=tmp_path, restore_rule=rule))
     unsent = (before - TARGETS[:4])[:: 1 if rule == "mean" else 2].mean(0)
     np.testing.assert_allclose(found, common[:2] - 0.25 * unsent, atol=1e-5)
+
+
+@pytest.mark.slow
+def test_the_nodes_agree_after_a_switch_to_int4(tmp_path):
+    fit(**DELAYED, workdir=tmp_path)
+    assert np.ptp(common_models(fit(**IN_INT4, steps=5, restore=tmp_path)), axis=0).max() < 1e-6
 
 
 @pytest.mark.slow

@@ -226,6 +226,8 @@ class _Planner:
         ours, theirs = ({*filter(_DELAY.search, x)} for x in (self._wanted, self._saved))
         if ours == theirs:
             result.saved_names.update({name: name for name in sorted(ours)})
+            # Rounding the look-ahead for another format would move each node's common model.
+            result.needs_mean |= any(self._wanted[x].dtype != self._saved[x].dtype for x in ours)
             return
         result.needs_mean = True  # Nothing would bring the nodes' common models together.
         if not theirs:
