@@ -14,21 +14,21 @@ import time
 from jaxdec.distributed import job_file
 from jaxdec.errors import ConfigError
 
-HOST = os.environ["HOST"]
 exists = os.path.exists
 
 
 def main():
+    host = os.environ["HOST"]
     signal.signal(signal.SIGUSR1, lambda *_: sys.exit(75))
     ended = pathlib.Path(f"ended-{os.environ['JAXDEC_JOB_TOKEN']}")
-    if exists("invalid") or exists(f"fail-{HOST}"):
+    if exists("invalid") or exists(f"fail-{host}"):
         sys.exit(2)
     job_file.tell(connected=False)
     while exists("fail-c") and os.environ["JAXDEC_JOB_FILE"] == job_file.ALL_HOSTS:
         time.sleep(0.05)  # The others wait for that host to connect.
     job_file.tell(connected=True)
     connected = ended.with_suffix(".connected")
-    if HOST == "a":
+    if host == "a":
         connected.touch()
     while not connected.exists():
         time.sleep(0.05)
@@ -40,8 +40,8 @@ def main():
         sys.exit(2)
     job_file.tell(step=10, saved=10)
     while not exists("finish"):
-        if exists(f"kill-{HOST}"):
-            os.remove(f"kill-{HOST}")
+        if exists(f"kill-{host}"):
+            os.remove(f"kill-{host}")
             ended.touch()
             os.kill(os.getpid(), signal.SIGKILL)
         if exists("diverge") or ended.exists():
