@@ -19,8 +19,9 @@ JOB_FILE = ROOT / "jaxdec/tools/launch/mpirun.sh"
 PYTHON = f"""#!/bin/sh
 [ "$1" = -m ] || exec {sys.executable} "$@"
 shift 2
-exec {sys.executable} -c 'import sys
+exec {sys.executable} -c 'import signal, sys
 from jaxdec.tools.launch import restarts
+signal.signal(signal.SIGINT, signal.SIG_DFL)  # Tests that run in the background ignore it.
 restarts.POLL_SECONDS, restarts.PENALTY_SECONDS = 0.1, 2.0
 restarts.PROBE_SECONDS = {runs.HANGS}
 sys.exit(restarts.main())' "$@"
