@@ -79,7 +79,8 @@ def mean(
 def is_delayed(state: PyTree) -> bool:
     """Returns whether a state contains that of `algorithms.delayed_allreduce`."""
     paths = (path for path, _ in jax.tree.leaves_with_path(state))
-    return any(jax.tree_util.GetAttrKey(UNSENT) in path for path in paths)
+    names = (jax.tree_util.keystr(path, simple=True, separator=".") for path in paths)
+    return any(UNSENT in name.split(".") for name in names)  # A run may flatten it to such names.
 
 
 def bytes_sent(tree: PyTree, n: int) -> float:

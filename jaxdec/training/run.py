@@ -16,7 +16,7 @@ from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.data import prefetch, sources
 from jaxdec.errors import ConfigError, warn
-from jaxdec.gossip import Gossip
+from jaxdec.gossip import Gossip, feedback
 from jaxdec.models import sharding
 from jaxdec.models.adapters.base import by_name
 from jaxdec.models.gpt import Gpt, Origin
@@ -172,8 +172,8 @@ class Run:
         """The jitted step, which keeps what the check of memory has compiled."""
         platform, hierarchical = self.placement.platform, self.gossip.local_axis is not None
         shares: Any = compiler.INTERLEAVE_ARGS.get(platform, {}) if hierarchical else {}
-        is_delayed = self.settings.algorithm.delayed and self.placement.mesh is not None
-        has_two_hops = is_delayed and self.gossip.few_bits == 4
+        sends_int4 = self.placement.mesh is not None and self.gossip.few_bits == 4
+        has_two_hops = sends_int4 and feedback.is_delayed(self.abstract_state().opt_state)
         shares = {"delayed": True} if has_two_hops else shares
         interleave: Any = functools.partial(overlap.interleave_collectives, **shares)
         objective = self.mesh_objective
@@ -182,7 +182,7 @@ class Run:
             replaces_params = self.settings.algorithm.name in algorithms.ON_MIXED
             replaces_params &= self.settings.gossip_momentum is None  # It needs W x − x.
             overlapped = Overlapped(self.gossip, self.algorithm, replaces_params, interleave)
-        elif self.placement.mesh is not None:
+        elif self.placement.mesh is not None and not has_two_hops:
             # XLA cannot start or finish an outside transfer in the middle of a loop.
             is_chained = self.settings.algorithm.gossips and hierarchical
             unrolled_ends = is_chained or self.settings.algorithm.sends_after_gradient

@@ -118,16 +118,26 @@ def test_a_host_sends_few_bits_once_and_while_it_computes(options, least):
     assert overlap(step) >= least
 
 
+DELAYED = {"algorithm": {"name": "allreduce", "delayed": True}}
+
+
+def own_delayed(gossip):
+    return jaxdec.algorithms.delayed_allreduce(optax.adamw(1e-3), gossip)
+
+
 @pytest.mark.weekly("four devices")
 @pytest.mark.parametrize(
     ("hosts", "fields"),
-    [("2x4", {"mesh": {"data": 4}}), ("2x1", {"accumulate": 4})],
-    ids=["four devices", "one device"],
+    [
+        ("2x4", DELAYED | {"mesh": {"data": 4}}),
+        ("2x1", DELAYED | {"accumulate": 4}),
+        ("2x1", {"optimizer": own_delayed, "accumulate": 4}),
+    ],
+    ids=["four devices", "field", "own function"],
 )
 def test_both_hops_of_a_delayed_all_reduce_overlap(hosts, fields):
     target = targets.find(f"cuda:a100:{hosts}")
-    delayed = {"wire_dtype": "int4", "algorithm": {"name": "allreduce", "delayed": True}}
-    run = built(target, nodes=2, **delayed, **fields)
+    run = built(target, nodes=2, wire_dtype="int4", **fields)
     step = audit_run(run, target).phases[0].schedule
     hops = sorted(step.transfers, key=lambda x: x.host_bytes)[-2:]
     assert sum(x.host_bytes for x in hops) > 0.99 * step.host_bytes
