@@ -1,4 +1,4 @@
-"""Checkpoints with references, momentum on gossip or an all-reduce's errors resume with them."""
+"""Checkpoints resume with their references, momentum, rounding errors and unsent gradients."""
 
 import runpy
 import shutil
@@ -33,6 +33,7 @@ def test_the_run_ends_as_if_it_had_not_stopped(name, tmp_path, capfd):
     [
         *(("few_bits_0_5", name, 2) for name in ("int2", "int4")),
         *(("scaling_0_6", name, 3) for name in ("scaled", "momentum", "both", "int4")),
+        *(("delayed_0_7", name, 3) for name in ("exact", "int4")),
     ],
 )
 def test_a_run_of_a_released_version_ends_as_it_did_there(folder, name, step, tmp_path, capfd):
