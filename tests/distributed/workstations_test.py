@@ -22,7 +22,7 @@ from jaxdec.training.checkpointing import migration, stored
 from jaxdec.training.reporting.metrics import read_records
 from tests import ROOT, runs, seeds
 from tests.cluster import HOME, Cluster, environment, require, until
-from tests.distributed.slurm_test import FLAGS
+from tests.distributed.slurm_test import FLAGS, README
 from tests.programs.separate_disks import arrays_in
 
 pytestmark = pytest.mark.hosts
@@ -157,3 +157,24 @@ def test_the_manuals_commands_survive_kills_bitwise(kills, trial, tmp_path):
     exported = safetensors.numpy.load_file(tmp_path / "model.safetensors")
     for name, x in migration.named_leaves(expected.params).items():
         np.testing.assert_allclose(exported[name], x, atol=1e-6)
+
+
+@pytest.mark.weekly(reason="restarts_test.py has MIN_HOSTS, and the test above has this recipe")
+def test_the_readme_commands_train_on_three_of_four_hosts(tmp_path):
+    blocks = re.findall(r"```sh\n(.*?)```", README.replace("\\\n", ""), re.DOTALL)
+    [prepare] = re.findall("jaxdec data prepare .*", blocks[0])
+    data = f"export TFDS_DATA_DIR={tmp_path}/data"
+    _tokenize(f"{data}\n{prepare}", tmp_path)
+    small = f"{FLAGS} --config.batch_size=12 --config.accumulate=1"
+    with Cluster(4, [tmp_path]) as cluster:
+        cluster.start_ssh()
+        cluster.head.run("ip", "link", "set", "host3", "down")
+        first = cluster.hosts[0]
+        first.path(f"{HOME}/hosts").write_text("host0\nhost1\nhost2\nhost3\n")
+        output = first.start("bash", "-ec", f"{data}\n{blocks[1].strip()} {small}").finish()
+        first.run("cp", "-r", "run", tmp_path)
+    assert "host3 does not answer" in output
+    summary, records = runs.summary(tmp_path / "run"), read_records(tmp_path / "run")
+    print(f"loss {records[0]['train/loss']:.2f} at first, {summary['eval/loss']:.2f} in the test")
+    assert summary["processes"] == summary["nodes"] == 3
+    assert summary["eval/loss"] < records[0]["train/loss"] - 1
