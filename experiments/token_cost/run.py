@@ -1,6 +1,7 @@
 """Measures how many more tokens than an exact all-reduce other methods need for the same loss.
 
-Run: python -m experiments.token_cost.run   (with Python 3.12.1, whose library is the corpus)
+Run: jaxdec data prepare stdlib && python -m experiments.token_cost.run
+     Use Python 3.12.1 for both, because its library is the corpus.
 
 Every run is trained by `jaxdec sweep`. Finished runs are in results.jsonl, and are skipped.
 """
@@ -115,6 +116,7 @@ class Scale(NamedTuple):
 MAIN = "248,064 parameters, 4,800 steps"
 SHORT = "61,440 parameters, 1,200 steps"
 LARGE_BATCHES = "61,440 parameters, 600 steps of 512 rows"
+BUILT_IN = "the built-in GPT, 5,000 steps"
 BASE = "61,440 parameters, 20 tokens each"
 SCALES = {
     MAIN: Scale(
@@ -141,7 +143,7 @@ SCALES = {
         [untuned(16, x) for x in OPTIONS],
         seeds=SEEDS[:1],
     ),
-    "the built-in GPT, 5,000 steps": Scale(
+    BUILT_IN: Scale(
         {"model.layers": 4, "model.width": 64, "algorithm.b1": 0.9},
         5000,
         "algorithm.weight_decay",
@@ -184,8 +186,10 @@ SCALES |= {
         folder=HERE / "delayed",
     )
     for title, tuned, nodes in (
+        (MAIN, (0.004, 0.03), (4, 16)),
         (SHORT, (0.01, 0.01), (4, 16, 64)),
         (LARGE_BATCHES, (0.016, 0.3), (16,)),
+        (BUILT_IN, (0.004, 0.03), (16,)),
     )
 }
 MUON = "61,440 parameters, 1,200 steps of Muon"
@@ -330,7 +334,7 @@ def predicted(title: str) -> dict[str, dict[int, float]]:
     audits = read_lines(HERE.parent / "overlap")
     steps = {(x["model"], x["method"]): x["step_s"] for x in audits}
     hosts, baseline, recipe = CLUSTERS[title]
-    with_a_delay = Cell(with_delay(SHORT), delayed(hosts))
+    with_a_delay = Cell(with_delay(MAIN), delayed(hosts))
     times = {}
     for name, row, cell in (
         (BASELINE, (baseline, "all-reduce"), Cell(BASE, ALL_REDUCE)),

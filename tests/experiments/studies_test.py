@@ -344,8 +344,8 @@ def test_plan_and_audit_use_the_measured_cost_in_tokens():
     ):
         costs = study.costs(study.Cell(short, study.untuned(64, name)), studies.Results(study.HERE))
         assert table[64] == pytest.approx(costs.mean(), abs=0.005)
-    for nodes in 4, 16, 64:
-        cell = study.Cell(study.with_delay(short), study.delayed(nodes))
+    for nodes, title in (4, study.MAIN), (16, study.MAIN), (64, short):
+        cell = study.Cell(study.with_delay(title), study.delayed(nodes))
         costs = study.costs(cell, studies.Results(study.SCALES[cell.scale].folder))
         assert token_cost.DELAYED[nodes] == pytest.approx(costs.mean(), abs=0.005)
     for layout, assumed in (
