@@ -21,6 +21,7 @@ ROOT = pathlib.Path(__file__).resolve().parent.parent
 SHOWN = ("jax", "jaxlib", "flax", "optax", "orbax-checkpoint", "numpy", "scipy")
 # About two points below the usual accuracies. Without communication, compare reaches 0.948.
 AT_LEAST = {"fit": 0.94, "compare": 0.96, "quickstart": 0.97}
+PLAN = "jaxdec plan --config=gpt2_small:fast --target=cuda:a100:4x4 --link=25Gbit/s"
 SAVE_ACCURACIES = """
 import json, pathlib
 gossip = [run.summary["eval/accuracy"] for run in study.results["gossip, one neighbour"]]
@@ -65,6 +66,7 @@ def check(source: str, folder: pathlib.Path, uv: str | None) -> None:
     run("python", "readme.py")
     run("sh", "-ec", commands)
     run("sh", "-ec", "test -d model && jaxdec train --help | grep quickstart")
+    run("sh", "-ec", f"{PLAN} | grep Verdict")
     found = json.loads((folder / "accuracies.json").read_text())
     found["quickstart"] = json.loads((folder / "q" / "summary.json").read_text())["eval/accuracy"]
     print(f"{name}: accuracy of", ", ".join(f"{k} {v:.4f}" for k, v in found.items()), flush=True)
