@@ -61,7 +61,7 @@ test-gpu: $(VENV)/$(PLUGIN)/.installed
 test-gpu-release: $(VENV)/$(PLUGIN)/.installed $(OLDEST)/$(PLUGIN)/.installed
 	@failed=0; \
 	$(call on_gpus,$(VENV),gpu(long=True)) || failed=1; \
-	$(call on_gpus,$(OLDEST),oldest and not gpu(long=True)) || failed=1; \
+	$(call on_gpus,$(OLDEST),oldest) || failed=1; \
 	exit $$failed
 
 # A recipe that names $(MAKE) itself would run even under `make -n`.
