@@ -159,6 +159,7 @@ def test_the_all_reduce_sends_the_counted_bytes():
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("int4")
 @pytest.mark.parametrize("wire_dtype", ["int2", "int4"])
 def test_gossip_keeps_the_mean_and_its_spread_shrinks(wire_dtype):
     """Frozen arrays and infinite masks stay as they are."""
@@ -186,7 +187,7 @@ def test_nodes_that_start_apart_share_their_references_under_any_vmap():
 
 @pytest.mark.slow
 @pytest.mark.weekly(
-    "accumulated_adamw", "awc_dmsgd", "dsgd", "muon", "decentralized_adamw", "dmsgd"
+    "accumulated_adamw", "awc_dmsgd", "dsgd", "muon", "decentralized_adamw", "dmsgd", "muon_adamw"
 )
 @pytest.mark.parametrize("name", algorithms.having(has_references=True))
 def test_an_algorithm_stays_near_its_exact_version_and_sends_the_counted_bytes(name):

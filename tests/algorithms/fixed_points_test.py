@@ -57,6 +57,7 @@ def test_limit_is_that_of_atc_dsgd_whatever_the_momentum(name, beta):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("0.5-False")
 @pytest.mark.parametrize(("beta", "nesterov"), [(0.5, False), (0.9, False), (0.3, True)])
 def test_overlapping_decentlam_ends_where_cta_dsgd_does(beta, nesterov):
     models = _limit("decentlam", MESH, momentum=beta, order="awc", nesterov=nesterov)
@@ -76,6 +77,7 @@ def test_momentum_amplifies_the_bias_to_that_of_a_larger_rate(name, order, beta)
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("0.5", "0.8")
 @pytest.mark.parametrize("beta", [0.5, 0.8, 0.9])
 def test_d2_reaches_the_optimum_itself(beta):
     models = _limit("d2_dmsgd", jaxdec.topology.lazy(MESH), momentum=beta)

@@ -80,6 +80,7 @@ def test_missing_phase_without_a_step_counter_is_rejected():
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("simulate-constant-*", "mesh-decentlam-*")
 @pytest.mark.parametrize("is_passed", [True, False])
 @pytest.mark.parametrize("name", ["decentlam", "constant"])
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)

@@ -80,6 +80,7 @@ def paces(tx, state, G):
 
 @pytest.mark.slow
 @pytest.mark.oldest
+@pytest.mark.weekly("float32")
 @pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16])
 def test_the_manuals_optimizer_keeps_the_pace_from_a_plain_checkpoint_and_back(dtype, tmp_path):
     x, found = jnp.zeros(512, dtype), []
@@ -122,7 +123,7 @@ def test_the_rule_refuses_a_setting_out_of_range(wrong):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("16-None", "64-None", "6-None", "2-int2", "16-int2")
+@pytest.mark.weekly("16-None", "64-None", "6-None", "2-int2", "16-int2", "64-int2")
 @pytest.mark.parametrize(
     ("n", "wire_dtype"),
     [(n, x) for n in (2, 6, 16, 64) for x in (None, "int2")]

@@ -93,6 +93,8 @@ def lab(tmp_path):
         yield lab
 
 
+@pytest.mark.weekly(reason="tests/tools/restarts_test.py has this case with a stand-in for mpirun")
+@pytest.mark.release
 def test_a_run_survives_the_loss_and_the_return_of_a_host(lab):
     *others, lost = hosts = lab.cluster.hosts
     job = lab.start("host0 host1 host2", PROGRAM, 300, least="2")

@@ -146,7 +146,7 @@ def test_the_manuals_commands_survive_kills_bitwise(kills, trial, tmp_path):
         np.testing.assert_allclose(exported[name], x, atol=1e-6)
 
 
-@pytest.mark.weekly(reason="restarts_test.py has MIN_HOSTS, and the test above has this recipe")
+@pytest.mark.weekly(reason="tools/restarts_test.py checks MIN_HOSTS with a stand-in for mpirun")
 @pytest.mark.release
 def test_the_readme_commands_train_on_three_of_four_hosts(tmp_path):
     blocks = re.findall(r"```sh\n(.*?)```", README.replace("\\\n", ""), re.DOTALL)

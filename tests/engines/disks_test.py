@@ -33,6 +33,7 @@ def assert_has_model(result, model):
         np.testing.assert_allclose(result["model"][name], x, atol=1e-5)
 
 
+@pytest.mark.weekly("host")
 @pytest.mark.parametrize("engine", ["host", pytest.param("async", marks=pytest.mark.oldest)])
 def test_a_run_resumes_after_a_kill_in_the_middle_of_a_save(engine, tmp_path):
     fields = dict(engine=engine, watchdog_seconds=2.0) | (

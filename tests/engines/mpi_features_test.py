@@ -103,7 +103,7 @@ def assert_local_steps_match_numpy(outcomes):
 @pytest.mark.parametrize(
     "compared",
     [
-        ["callbacks", "local steps", "scaled", "gossip momentum"],
+        ["callbacks", "local steps", "gossip momentum"],
         [name for name in CASES if name not in ("FSDP", "data parallel")],
     ],
     ids=["some", "all"],

@@ -186,7 +186,7 @@ def internet(wheel, python, tmp_path, plots):
 
 
 @pytest.mark.hosts
-@pytest.mark.in_ci
+@pytest.mark.release
 def test_a_replay_matches_a_run_with_a_join_a_kill_and_restarts(internet):
     options = dict(steps=30_000, eval_every=6, checkpoint_every=18, log_every=6)
     homes = [internet.home(2, 20, is_reachable=i == 0) for i in range(3)]

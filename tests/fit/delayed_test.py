@@ -19,7 +19,7 @@ def common_models(result):
     return stacked(result) - np.array(ahead, np.float32)
 
 
-@pytest.mark.weekly("data")
+@pytest.mark.weekly("data", "simulated")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "place",

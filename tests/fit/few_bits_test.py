@@ -15,7 +15,7 @@ GOSSIP = {"wire_dtype": "int2"}
 ALL_REDUCE = {"wire_dtype": "int4", "algorithm": "allreduce"}
 
 
-@pytest.mark.weekly("gossip-data", "all-reduce-data", "all-reduce-simulated")
+@pytest.mark.weekly("gossip-data", "all-reduce-data", "all-reduce-simulated", "gossip-FSDP")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "place",
@@ -68,6 +68,7 @@ def test_nodes_that_share_devices_follow_numpy(method, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("all-reduce")
 @pytest.mark.parametrize("method", [GOSSIP, ALL_REDUCE], ids=["gossip", "all-reduce"])
 @pytest.mark.gpu("gossip", cards=8)
 def test_a_killed_run_resumes_and_is_restored_to_the_bit(method, tmp_path):

@@ -88,7 +88,7 @@ def test_sparse_updates_of_a_sharded_model_match_the_reference():
     assert result.summary["bytes_sent_per_node_per_step"] == 3 * message / 4
 
 
-@pytest.mark.weekly("fields0")
+@pytest.mark.weekly("fields0", "fields2")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "fields",

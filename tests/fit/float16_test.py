@@ -186,6 +186,9 @@ LAYOUTS = {
 
 @pytest.mark.gpu("sam-fsdp", cards=4)
 @pytest.mark.gpu("lbfgs-fsdp", "prodigy-fsdp", cards=4, long=True)
+@pytest.mark.weekly(
+    "lbfgs-mesh", "lbfgs-fsdp", "prodigy-simulated", "prodigy-fsdp", "sam-simulated", "sam-mesh"
+)
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("name", SENSITIVE)
 def test_overflows_throughout_a_run_harm_no_optimizer(name, layout):
@@ -278,6 +281,7 @@ def fit_regression(method, **fields):
 
 
 @pytest.mark.gpu("int2")
+@pytest.mark.weekly("decentlam")
 @pytest.mark.parametrize("method", METHODS)
 def test_training_continues_through_overflows(method):
     result = fit_regression(method)

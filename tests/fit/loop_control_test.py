@@ -175,7 +175,7 @@ def test_the_workdir_keeps_the_graph(tmp_path):
         fit(topology=(PATH + np.eye(4)) / 2, steps=2, workdir=tmp_path)
 
 
-@pytest.mark.weekly("lbfgs-simulate", "adam-mesh", "polyak-mesh")
+@pytest.mark.weekly("lbfgs-simulate", "adam-mesh", "polyak-mesh", "multisteps-mesh")
 @pytest.mark.slow
 @pytest.mark.parametrize("lift", ["simulate", "mesh"])
 @pytest.mark.parametrize(

@@ -70,7 +70,7 @@ def _assert_replays(found, feature, folder):
     np.testing.assert_equal(found["models"][1], placements.weights(saved.node(0)))
 
 
-@pytest.mark.weekly("two hosts")
+@pytest.mark.weekly("two hosts", "host", "async")
 @pytest.mark.release
 @pytest.mark.parametrize("placement", ["mesh", "two hosts", "host", "async"])
 def test_features_combine_with_placements(placement, folder, simulated, monkeypatch):

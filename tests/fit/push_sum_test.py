@@ -107,6 +107,7 @@ def test_an_nnx_model_with_a_parameter_named_like_the_weight(capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("push_sum")
 @pytest.mark.usefixtures("single_steps")
 @pytest.mark.parametrize(
     ("optimizer", "fields"),

@@ -765,7 +765,7 @@ def _forget_programs():
         jax.clear_caches()
 
 
-@pytest.mark.weekly("diloco", "sparseloco", "absent")
+@pytest.mark.weekly("diloco", "sparseloco", "absent", "periodic", "scaled")
 @pytest.mark.parametrize(
     "life",
     [

@@ -103,7 +103,7 @@ def test_features(name):
     assert_as_simulated(**FEATURES[name])
 
 
-@pytest.mark.weekly("BatchNorm, optax optimizer")
+@pytest.mark.weekly("BatchNorm, optax optimizer", "LoRA")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*placements.FEATURES][:4])
 def test_flax_models(name):

@@ -97,7 +97,18 @@ FORMATS = {
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("base_k-mesh", "one_peer_exponential-mesh")
+@pytest.mark.weekly(
+    "base_k-mesh",
+    "one_peer_exponential-mesh",
+    "aer*",
+    "star-*",
+    "grid-*",
+    "base_k-simulate",
+    "torus_*",
+    "symmetric_exponential_13-*",
+    "lazy_*",
+    "ring-simulate",
+)
 @pytest.mark.parametrize(
     ("graph", "lift"),
     [(graph, "simulate") for graph in (*GRAPHS, *LARGE)] + [(graph, "mesh") for graph in MESHED],
@@ -234,6 +245,7 @@ def _hosts(f, lift, hosts, local):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("aer-*-simulate", "aer-2-False-mesh")
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)
 @pytest.mark.parametrize(
     ("graph", "local", "by_permutes"),

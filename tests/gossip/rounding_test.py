@@ -26,6 +26,7 @@ def one_round(wire_dtype, x):
 
 @pytest.mark.gpu("simulate-*")
 @pytest.mark.gpu("mesh-*", cards=3)
+@pytest.mark.weekly("simulate-int*")
 @pytest.mark.parametrize("wire_dtype", FORMATS)
 @pytest.mark.parametrize("mode", execution_modes.LIFTS)
 def test_a_round_keeps_the_mean_and_equal_replicas(mode, wire_dtype):

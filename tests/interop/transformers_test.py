@@ -105,7 +105,7 @@ def tuned_briefly(model):
     )  # fmt: skip
 
 
-@pytest.mark.weekly("qwen2-{'lora_rank': 3}", "mistral-{'lora_rank': 3}", "gemma3-{'lora_rank': 3}")
+@pytest.mark.weekly("qwen*", "mistral-*", "smollm3-*", "g*-{'lora_rank': 3}")
 @pytest.mark.parametrize(
     ("family", "options"),
     [

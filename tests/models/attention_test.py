@@ -29,6 +29,7 @@ def value_and_gradients(attend, q, k, v):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("rows1-*")
 @pytest.mark.parametrize(
     ("rows", "window", "dtype", "tolerance"),
     [
@@ -104,6 +105,7 @@ def test_hidden_blocks_are_skipped_also_for_simulated_nodes(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("0.0")
 @pytest.mark.parametrize("dropout", [0.0, 0.1])
 def test_what_the_backward_pass_keeps_grows_with_the_length_and_only_linearly(dropout):
     model = nnx.eval_shape(

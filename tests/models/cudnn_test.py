@@ -73,7 +73,7 @@ def trained(implementation, placement, frozen):
     return changes, result.summary["eval/loss"]
 
 
-@pytest.mark.weekly("mesh-True", "data-False", "tensor-False")
+@pytest.mark.weekly("mesh-True", "data-False", "tensor-False", "node by node-False")
 @pytest.mark.slow
 @pytest.mark.parametrize(("placement", "frozen"), covering(PLACEMENTS, [True, False]))
 @pytest.mark.gpu("simulated-False")

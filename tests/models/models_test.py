@@ -204,7 +204,7 @@ def test_bfloat16_is_near_float32(name):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("vgg16", "resnet50", "efficientnet", "mobilenet")
+@pytest.mark.weekly("vgg16", "resnet50", "efficientnet", "mobilenet", "resnet20")
 @pytest.mark.parametrize("name", SMALL)
 def test_a_step_reaches_every_parameter_and_statistic(name):
     model = build(name)
@@ -302,7 +302,7 @@ def test_both_execution_modes_give_the_same_step(name, fields, tolerance):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("vgg16", "mobilenet", "efficientnet", "resnet50", "gpt2", "cnn")
+@pytest.mark.weekly("vgg16", "mobilenet", "efficientnet", "resnet50", "gpt2", "cnn", "resnet20")
 @pytest.mark.parametrize("name", SMALL)
 def test_parameters_may_be_cast_before_layers_do(name):
     apply, params, statistics, dtypes = models.functional(build(name, dtype="bfloat16"))

@@ -345,6 +345,7 @@ def test_one_beam_of_a_model_is_its_greedy_text():
 
 
 @pytest.mark.slow
+@pytest.mark.weekly(reason="a long study; the tests above check decoding and gradients")
 def test_an_overfitted_model_translates_back():
     """The model memorizes reversing up to 6 digits, so beam search reaches BLEU 100."""
     rng = np.random.default_rng(0)

@@ -38,7 +38,7 @@ SCHEDULES, GROUPS = 200, 10
 
 @pytest.mark.slow
 @kinds
-@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 15), marks=pytest.mark.weekly)])
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 15), marks=pytest.mark.weekly)])
 @pytest.mark.in_ci
 def test_fixed_schedules_of_faults_break_no_invariant(kind, seeds):
     for seed in seeds:

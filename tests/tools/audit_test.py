@@ -475,6 +475,7 @@ def test_data_parallel_collectives_do_not_count_as_gossip():
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("tensor")
 @pytest.mark.parametrize("style", ["fsdp", "tensor"])
 def test_each_device_gossips_its_own_shard(style):
     config = stdlib_gpt.get_config()

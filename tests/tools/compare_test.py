@@ -131,7 +131,7 @@ def scheduled(rate):  # This schedule cannot take a traced rate.
     return optax.sgd(optax.warmup_cosine_decay_schedule(0, rate, 1, 50))
 
 
-@pytest.mark.weekly("scheduled-best1", "dsgd-best3")
+@pytest.mark.weekly("scheduled-best1", "dsgd-best3", "sgd-best0")
 @pytest.mark.parametrize(
     ("optimizer", "best"),
     [
@@ -170,6 +170,7 @@ def test_a_diverged_variant_does_not_lose_the_others(lift):
     assert len(study.plot("seconds", link="1Gbit/s").axes[0].lines) == 2
 
 
+@pytest.mark.weekly("True")
 @pytest.mark.parametrize("vmapped", [True, False])
 def test_runs_in_one_batch_stop_separately(vmapped):
     def stop(progress):

@@ -107,6 +107,8 @@ time.sleep(60)
 
 
 @pytest.mark.slow
+@pytest.mark.weekly(reason="gpu_hosts_test.py also runs the check on several processes")
+@pytest.mark.release
 def test_a_pod_is_checked():
     launch = [sys.executable, LAUNCH / "local.py", "--processes=2", "--devices=4"]
     sizes = ["--sizes=16,64", "--repeats=3", "--steps=4", "--slow=0.01"]

@@ -169,6 +169,7 @@ def test_a_comparison_waits_for_each_exchange():
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("ring-2")
 @pytest.mark.parametrize(("graph", "models"), [("ring", 2), ("complete", 1.5)])
 def test_the_audit_averages_over_local_steps_and_exchanges(graph, models):
     config = quickstart.get_config()

@@ -63,7 +63,7 @@ def planned(config, profile):
     ],
     ids=str,
 )
-@pytest.mark.weekly("*: 2}-4")
+@pytest.mark.weekly("*: 2}-4", "*}-2", "*'hierarchical_gossip'}-4")
 def test_the_planned_traffic_is_that_of_the_compiled_step(fields, devices):
     config = config_of(fields)
     target = targets.find("cpu:8")
@@ -133,6 +133,7 @@ def test_all_reduce_is_recommended_if_tokens_use_up_the_gain(cost, pays, monkeyp
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("all-reduce")
 @pytest.mark.parametrize(
     "fields",
     [
@@ -161,6 +162,7 @@ def run_plan(tmp_path, *flags):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("*'isolated'*", "*'mesh.data'*")
 @pytest.mark.parametrize(
     ("fields", "rate", "method"),
     [

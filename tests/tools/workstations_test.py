@@ -82,6 +82,7 @@ def test_a_run_looks_at_hosts_and_not_at_processes(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("None")
 @pytest.mark.parametrize("devices", [None, 1])
 def test_a_plan_always_predicts_and_warns_only_of_a_known_spanning_node(devices, tmp_path):
     fields = json.loads(A100.read_text()) | {"devices": devices, "inside": None, "batch": None}

@@ -121,6 +121,7 @@ def test_the_variants_are_found():
     "trans_de_en",
     "gpt2_small:fast",
     "llama:1b",
+    "gpt2_small:workstations",
 )
 @pytest.mark.parametrize("recipe", RECIPES)
 @pytest.mark.release

@@ -162,6 +162,7 @@ def test_only_a_run_that_reads_no_tokens_assumes_a_vocabulary(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("imagenet_decentlam:16k", "imagenet_decentlam:32k")
 @pytest.mark.usefixtures("no_data")
 @pytest.mark.parametrize("case", CASES, ids=":".join)
 def test_a_config_builds_without_its_data_and_model(case):
