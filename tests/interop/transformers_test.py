@@ -106,6 +106,7 @@ def tuned_briefly(model):
 
 
 @pytest.mark.weekly("qwen*", "mistral-*", "smollm3-*", "g*-{'lora_rank': 3}")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("family", "options"),
     [
