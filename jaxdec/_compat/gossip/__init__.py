@@ -1,1 +1,0 @@
-"""Modules of version 0.1 whose functions are now methods of `Gossip`."""
