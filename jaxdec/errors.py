@@ -9,7 +9,7 @@ import os
 import sys
 import traceback
 import warnings
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NoReturn, TypeVar
 
 __all__ = [
@@ -93,6 +93,15 @@ def exit_now(code: int) -> NoReturn:
 def print_warning(text: str) -> None:
     """Reports an event of a running job. Unlike `warn`, it is never filtered or raised."""
     print_error(f"warning: {text}")
+
+
+@contextlib.contextmanager
+def warn_on_failure(action: str) -> Iterator[None]:
+    """Turns an error into a printed warning, around work without which a run is still complete."""
+    try:
+        yield
+    except Exception as error:
+        print_warning(f"{action} failed ({type(error).__name__}: {' '.join(str(error).split())})")
 
 
 def system_errno(error: object) -> int | None:

@@ -1,17 +1,25 @@
 """What `fit` reports, exports and says about its arguments is true and readable."""
 
 import io
+import json
 import os
+import shutil
+import sys
 
 import numpy as np
 import optax
 import pytest
 from rich.console import Console
+from tensorboard.backend.event_processing.plugin_event_accumulator import EventAccumulator
 
 import jaxdec
 from jaxdec.errors import ConfigError
+from jaxdec.tools.compare import workdirs
+from jaxdec.tools.compare.comparison import Comparison
+from jaxdec.tools.compare.outcome import Outcome
 from jaxdec.training.reporting import plots
 from jaxdec.training.reporting.metrics import RunLog
+from tests.support import runs
 
 
 def fit(model=np.zeros((), "f"), loss=lambda w, x: ((w - x) ** 2).mean(), **fields):  # noqa: B008
@@ -97,3 +105,69 @@ def test_many_nodes_are_drawn_as_quantile_bands(nodes, bands):
     assert sum(len(line.get_xdata()) > 0 for line in axes.lines) == (1 if bands else nodes + 1)
     edges = [set(band.get_paths()[0].vertices[:, 1]) for band in axes.collections]
     assert edges == [{10, 90}, {25, 75}][:bands]
+
+
+NOT_TEX = "_a_$SITE_$SEED"
+
+
+def drawn_texts(figure):
+    figure.savefig(io.BytesIO())
+    return {x.get_text() for x in figure.findobj(lambda x: hasattr(x, "get_text"))}
+
+
+def test_names_in_plots_stay_text():
+    ring = jaxdec.topology.ring(4)
+    named = jaxdec.topology.Topology(NOT_TEX, ring.n, ring.rounds)
+    assert NOT_TEX in drawn_texts(jaxdec.plot_topology(named))
+    assert NOT_TEX in drawn_texts(plots.plot_metric([{"step": 1, f"eval/{NOT_TEX}": 1}], NOT_TEX))
+    config = jaxdec.default_config()
+    run = Outcome(config, {"train/loss": {1: 1.0}}, {"steps": config.steps})
+    names = {NOT_TEX, "_children"}
+    assert names <= drawn_texts(Comparison({name: [run] for name in names}).plot())
+
+
+@pytest.mark.slow
+def test_a_failed_plot_costs_only_that_plot(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(plots, "plot_metric", lambda *_: 1 / 0)
+    (tmp_path / "plots/consensus_distance.png").mkdir(parents=True)
+    with runs.drawing():
+        plots.save_run(tmp_path / "plots", jaxdec.topology.ring(4), [{"step": 1, "train/loss": 1}])
+    assert (tmp_path / "plots/topology.png").stat().st_size > 1000
+    first, second = capsys.readouterr().err.splitlines()
+    assert first.endswith("loss.png failed (ZeroDivisionError: division by zero)")
+    assert "consensus_distance.png failed (IsADirectoryError" in second
+
+
+def test_a_run_finishes_without_matplotlib(tmp_path, monkeypatch, capsys):
+    monkeypatch.delattr("jaxdec.training.reporting.plots")
+    monkeypatch.setitem(sys.modules, "jaxdec.training.reporting.plots", None)
+    fit(workdir=tmp_path)
+    assert json.loads((tmp_path / "summary.json").read_text())["steps"] == 2
+    assert "warning: plotting failed (ModuleNotFoundError" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("test", [None, np.ones(8, "f")], ids=["train", "test"])
+def test_the_scores_of_a_finished_run_do_not_depend_on_its_log(test, tmp_path):
+    fit(test=test, steps=4, log_every=2, eval_every=2, workdir=tmp_path)
+
+    def shown():
+        study = Comparison(workdirs.read([tmp_path]))
+        ((run,),) = study.outcomes.values()
+        return str(study), run.bytes_per_step, run.final("train/loss")
+
+    whole = shown()
+    assert whole[2] == pytest.approx((0.98**4 + 0.98**6) / 2)
+    lines = (tmp_path / "metrics.jsonl").read_text().splitlines(keepends=True)
+    for kept in range(len(lines)):
+        (tmp_path / "metrics.jsonl").write_text("".join(lines[:kept]) + lines[kept][:20])
+        assert shown() == whole
+
+
+def test_tensorboard_shows_each_step_once_after_a_restart(tmp_path):
+    fields = dict(steps=6, log_every=1, checkpoint_every=4, workdir=tmp_path)
+    fit(**fields)
+    shutil.rmtree(tmp_path / "checkpoints/6")
+    (tmp_path / "summary.json").unlink()
+    fit(**fields)
+    shown = EventAccumulator(str(tmp_path)).Reload().Tensors("train/loss")
+    assert [event.step for event in shown] == [1, 2, 3, 4, 5, 6]

@@ -149,7 +149,7 @@ class Comparison:
 
         Among names with the same prefix, the loss comes first, and then the nodes' mean loss.
         """
-        names = {name for runs in self.outcomes.values() for run in runs for name in run.history}
+        names = {name for runs in self.outcomes.values() for run in runs for name in run.metrics}
         scalars = (name for name in names if not name.endswith("_nodes"))
         first = ("/loss", "/loss_node_mean")
         return sorted(scalars, key=lambda x: (x.rpartition("/")[0], not x.endswith(first), x))

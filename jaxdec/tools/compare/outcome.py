@@ -7,6 +7,8 @@ from typing import Any
 import numpy as np
 from ml_collections import ConfigDict
 
+from jaxdec.training.reporting.metrics import with_nan
+
 BYTES = "bytes_sent_per_node"
 SECONDS = "virtual_seconds"
 
@@ -31,13 +33,20 @@ class Outcome:
 
     @property
     def steps(self) -> int:
-        """The last step with recorded metrics."""
-        return max(map(max, self.history.values()), default=0)
+        """The step at which the run finished, or else the last one with recorded metrics."""
+        return self.summary.get("steps", max(map(max, self.history.values()), default=0))
+
+    @property
+    def metrics(self) -> set[str]:
+        """The names of the recorded metrics."""
+        scores = (name for name in self.summary if name.startswith(("eval/", "train/")))
+        return {*self.history, *scores}
 
     @property
     def bytes_per_step(self) -> float:
         """The bytes that a node sent per step, or NaN before the first evaluation."""
-        return self.final(BYTES) / max(self.history.get(BYTES, [1]))
+        step = self.steps if BYTES in self.summary else max(self.history.get(BYTES, [1]))
+        return self.final(BYTES) / step
 
     def bytes_at(self, steps: Sequence[int]) -> np.ndarray:
         """Returns the bytes that a node had sent by each of `steps`.
@@ -57,7 +66,12 @@ class Outcome:
         return [self.history[SECONDS].get(step, 0.0) for step in steps]
 
     def final(self, metric: str) -> float:
-        """Returns the last value of a metric, or NaN if it was never recorded."""
+        """Returns the last value of a metric, or NaN if it was never recorded.
+
+        The summary comes first, because a crash or a copy may have cut off the history.
+        """
+        if metric in self.summary:
+            return with_nan(self.summary)[metric]
         values = self.history.get(metric)
         return values[max(values)] if values else np.nan
 

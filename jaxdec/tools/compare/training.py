@@ -168,7 +168,7 @@ def _choose_rate(
     by_rate = {x.rate: [y for y in tried if y.rate == x.rate] for x in tried if x.rate is not None}
     if len(by_rate) < 2:
         return tried
-    recorded = sorted({key for x in tried for key in x.outcome.history if key.endswith("/loss")})
+    recorded = sorted({key for x in tried for key in x.outcome.metrics if key.endswith("/loss")})
     validated = [key for key in recorded if key.startswith(f"eval/{VALIDATION}/")]
     metric = [*validated, *recorded, "train/loss"][0]
     means = {

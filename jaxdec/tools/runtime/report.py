@@ -216,6 +216,7 @@ def picture(profile: Profile, graph: Topology, overlap: str, load: Load | None =
     axes.set_xscale("log")
     axes.set_xlabel("bandwidth per NIC (Gbit/s)")
     axes.set_ylabel("standard deviation / mean of a gradient's time")
-    axes.set_title(f"{graph.name}: speed-up of a step over all-reduce", fontsize=11)
+    title = f"{graph.name}: speed-up of a step over all-reduce"
+    axes.set_title(title, fontsize=11, parse_math=False, usetex=False)
     axes.legend(frameon=False, fontsize=9, loc="upper right")
     return figure

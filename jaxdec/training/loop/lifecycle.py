@@ -12,7 +12,7 @@ from rich.console import Console
 
 from jaxdec import storage
 from jaxdec.algorithms import outer, outer_rates, scaling
-from jaxdec.errors import ConfigError, print_warning, warn
+from jaxdec.errors import ConfigError, print_warning, warn, warn_on_failure
 from jaxdec.models.gpt import Gpt
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.checkpointing import best, workdir
@@ -246,7 +246,7 @@ def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
         **_shares(run),
         **measured,
         "examples_per_second": measured["steps_per_second"] * settings.batch_size,
-        **log.last_evaluation(),
+        **log.final_scores(),
         "executables": run.executables,
         "processes": run.processes.count,
         "device": run.placement.device.device_kind,
@@ -257,11 +257,12 @@ def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
     if store.summary["steps"] < settings.steps and run.processes.is_first:
         _warn_if_never_exchanged(settings, store.summary["steps"])
     if folder is not None and not log.quiet:
-        from jaxdec.training.reporting import plots
-
         best.finish(folder)
-        plots.save_run(folder / "plots", settings.graphs or run.topology, log.history)
         workdir.write_json(folder / "summary.json", with_null(store.summary))
+        with warn_on_failure("plotting"):  # Even the import fails if $MPLBACKEND is unknown.
+            from jaxdec.training.reporting import plots
+
+            plots.save_run(folder / "plots", settings.graphs or run.topology, log.history)
 
 
 def _warn_if_position_is_lost(settings: Settings, position: Position) -> None:

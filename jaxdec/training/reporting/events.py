@@ -27,7 +27,8 @@ def header(purged: int | None) -> bytes:
 
     restart = SessionLog(status=SessionLog.START)
     purge = b"" if purged is None else _event(step=purged, session_log=restart)
-    return _event(file_version=_VERSION) + purge
+    # TensorBoard's Python reader takes a run's first START for its beginning, and drops nothing.
+    return _event(file_version=_VERSION) + 2 * purge
 
 
 def scalars(record: Mapping[str, Any]) -> bytes:

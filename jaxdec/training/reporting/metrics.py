@@ -388,10 +388,12 @@ class RunLog:
         current = (each for each in self.history if not each.get(OUTDATED))
         return any(each["step"] == step and "consensus_distance" in each for each in current)
 
-    def last_evaluation(self) -> dict[str, Any]:
-        """Returns the metrics of the latest evaluation."""
+    def final_scores(self) -> dict[str, Any]:
+        """Returns the latest training loss, and the metrics of the latest evaluation."""
+        losses = (x["train/loss"] for x in reversed(self.history) if "train/loss" in x)
+        scores = {} if (loss := next(losses, None)) is None else {"train/loss": loss}
         record = next(record for record in reversed(self.history) if "consensus_distance" in record)
-        return {name: value for name, value in record.items() if name != "step"}
+        return scores | {name: value for name, value in record.items() if name != "step"}
 
     def _shown(self, labels: Iterable[str]) -> str:
         return "  ".join(f"{label} {self._latest[label]:.4g}" for label in labels)
