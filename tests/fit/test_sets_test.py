@@ -26,7 +26,7 @@ def test_each_set_has_its_own_metrics(make):
     test = {"": {"": make(1), "noisy": make(2)}, "a": {"b": iter([make(3)])}, "absent": None}
     summary = fit(make(0), test).summary
     losses = {name: value for name, value in summary.items() if name.endswith("/loss")}
-    assert losses == {"eval/loss": 1, "eval/noisy/loss": 2, "eval/a/b/loss": 3}
+    assert losses == {"train/loss": 0, "eval/loss": 1, "eval/noisy/loss": 2, "eval/a/b/loss": 3}
     assert summary["eval/a/b/loss_nodes"] == [3, 3]
 
 

@@ -27,11 +27,11 @@ from jaxdec.training.loop.run_context import (
     Trace,
     no_gc_of_existing_objects,
     stop_requests,
-    wandb_board,
 )
 from jaxdec.training.loop.store import Store
 from jaxdec.training.optimizer import hierarchy, muon_run
 from jaxdec.training.processes import Processes
+from jaxdec.training.reporting import wandb_board
 from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.metrics import RunLog, history_of, logged_by_callbacks, with_null
 from jaxdec.training.results import model_files
@@ -178,13 +178,13 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
             "pushes": run.pushes,
             **_shares(run),
         }
-    board, finishing = None, contextlib.ExitStack()
+    to_wandb: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
     if settings.wandb is not None and folder is not None and is_first:
-        board = wandb_board(settings.wandb, folder, run.config.to_dict(), finishing)
+        to_wandb = wandb_board.logging(settings.wandb, folder, run.config, start)
     # Of asynchronous workers, only the leader knows all metrics.
     writes = store.is_owner if settings.traits.is_synchronous else is_first
     with (
-        finishing,
+        to_wandb as board,
         stop_requests(run, checkpoints) as terminated,
         checkpoints,
         Trace(folder, start + run.first_steps, settings.profile_steps) as trace,

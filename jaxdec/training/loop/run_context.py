@@ -1,11 +1,10 @@
-"""Helpers for the training loop: compilation cache, signal handling, profiling and W&B logging."""
+"""Helpers for the training loop: compilation cache, signal handling and profiling."""
 
 import contextlib
 import dataclasses
 import functools
 import gc
 import os
-import secrets
 import signal
 import threading
 import warnings
@@ -21,7 +20,6 @@ from jaxdec.distributed import hosts, script, signals
 from jaxdec.errors import PeerLostError, TrainingDivergedError, TrainingInterruptedError
 from jaxdec.storage import as_checkpoint_error
 from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory, Window
-from jaxdec.training.checkpointing.workdir import write_whole
 from jaxdec.training.loop.data_order import Position
 from jaxdec.training.loop.divergence import NonFinite
 from jaxdec.training.reporting.callback_runner import CallbackRunner
@@ -30,8 +28,6 @@ from jaxdec.training.reporting.throughput import Throughput
 from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 from jaxdec.xla import cache
-
-Record = dict[str, Any]
 
 DATA_SECONDS = 2.0  # After SIGTERM, a run waits this long for its next batch.
 JAX_MIN_COMPILE_SECONDS = 1.0  # By default, JAX caches only programs that took this long.
@@ -335,33 +331,3 @@ class Trace:
                 self._tracing.close()
             except jax.errors.JaxRuntimeError as error:  # The profiler's error for a full disk.
                 raise OSError(error) from error
-
-
-def wandb_board(
-    project: str, folder: storage.Path, config: Record, stack: contextlib.ExitStack | None = None
-) -> Callable[[Record], None]:
-    """Returns a function that logs records to Weights & Biases, as one W&B run per workdir.
-
-    Closing `stack` finishes that run. A run that the user's script has started is left open.
-    """
-    import wandb
-
-    own = folder / "wandb_id"
-    if not own.exists():
-        write_whole(own, secrets.token_hex(8))
-    active = wandb.run
-    board = wandb.init(
-        project=project,
-        dir=None if storage.is_remote(folder) else folder,
-        config=config,
-        id=own.read_text(),
-        name=folder.name,
-        resume="allow",
-    )
-    if stack is not None and board is not active:
-        stack.push(lambda raised, *_: board.finish(exit_code=int(raised is not None)))
-
-    def log(record: Record) -> None:
-        board.log({k: v for k, v in record.items() if k != "step"}, step=record["step"])
-
-    return log
