@@ -4,6 +4,7 @@ Failed reads are retried, and I/O failures become one-line `CheckpointError`s.
 """
 
 import contextlib
+import fnmatch
 import hashlib
 import importlib.metadata
 import json
@@ -14,9 +15,10 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeAlias, TypeVar
+from typing import Any, Self, TypeAlias, TypeVar
 
 from etils import epath
+from etils.epath import gpath
 
 from jaxdec.errors import CheckpointError, ConfigError, print_warning
 
@@ -26,6 +28,11 @@ PathLike: TypeAlias = str | os.PathLike[str]
 UPLOAD_SECONDS = 30.0
 # One slash is enough, because pathlib turns "gs://bucket" into "gs:/bucket".
 _URL = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):/+(.*)", re.DOTALL)
+# TensorStore turns a backslash into a slash, and rejects "*.__lock" and bytes that are not UTF-8.
+# Orbax takes "/gs/" and its like at the start, and "gs:/" anywhere, for a URL.
+_UNUSABLE = re.compile(r"\\|\.__lock/|[\ud800-\udfff]|^/(gs|s3|az|hf)/|gs:/")
+# gcsfs expands wildcards when it deletes, and Orbax ends a URL at "?" or "#".
+_UNUSABLE_IN_BUCKET = re.compile(r"[\[*?#\\]")
 _WHOLE = 2**26  # Files up to this many bytes are hashed completely.
 _PARTS, _PART = 64, 2**20  # The number and size of the chunks sampled from larger files.
 _CLIENT_MODULES = ("aiohttp", "gcsfs", "google", "tensorflow")
@@ -34,6 +41,38 @@ T = TypeVar("T")
 RETRY_SECONDS = (0.2, 1.0, 4.0)  # Pauses between the attempts to read.
 # TensorStore's status codes for content that is missing, truncated or undecodable.
 _CORRUPTION = ("DATA_LOSS", "NOT_FOUND", "OUT_OF_RANGE")
+
+_guards: dict[str, Callable[[bool], None]] = {}  # By folder. See `guarded`.
+
+
+class _StrictPath(gpath.PosixGPath):
+    """A path that raises storage errors, where its base class would answer that nothing is there.
+
+    Its `glob` also takes the path itself literally. Orbax keeps the class of a path that it gets.
+    """
+
+    def exists(self) -> bool:
+        try:
+            self.stat()
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        return True
+
+    def is_dir(self) -> bool:
+        try:
+            return self.stat().is_directory
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+
+    def glob(self, pattern: str) -> Iterator[Self]:
+        first, _, rest = pattern.partition("/")
+        try:
+            children = list(self.iterdir()) if self.is_dir() else []
+        except FileNotFoundError:  # It has just been deleted.
+            return
+        for child in children:
+            if fnmatch.fnmatchcase(child.name, first):
+                yield from child.glob(rest) if rest else [child]
 
 
 def path(value: PathLike, field: str = "--workdir") -> Path:
@@ -44,7 +83,7 @@ def path(value: PathLike, field: str = "--workdir") -> Path:
       field: The flag or argument that held the value, for error messages.
 
     Raises:
-      ConfigError: The URL has another scheme, or the storage clients are not installed.
+      ConfigError: The URL has another scheme or a wildcard, or the clients are not installed.
 
     >>> path("runs/first")
     PosixPath('runs/first')
@@ -56,6 +95,11 @@ def path(value: PathLike, field: str = "--workdir") -> Path:
         raise ConfigError(
             f"{field}={value} is not a supported URL; use gs://BUCKET/FOLDER or a local folder"
         )
+    if unusable := _UNUSABLE_IN_BUCKET.search(url[2]):
+        raise ConfigError(
+            f"{field}={value} contains {unusable[0]}, which the Cloud Storage clients misread; use "
+            "another name, and copy an existing run there"
+        )
     try:
         for package in ("gcsfs", "google-cloud-storage"):
             importlib.metadata.version(package)
@@ -63,7 +107,7 @@ def path(value: PathLike, field: str = "--workdir") -> Path:
         raise ConfigError(
             f"{field}={value} needs the Cloud Storage clients; run pip install 'jaxdec[gcs]'"
         ) from error
-    found = epath.Path(f"gs://{url[2]}")
+    found = _StrictPath(f"gs://{url[2]}")
     # gcsfs caches listings forever, which would hide what TensorStore and other hosts write.
     filesystem = epath.backend.fsspec_backend.fs(found)
     filesystem.dircache.use_listings_cache = False
@@ -92,7 +136,36 @@ def absolute(value: Path) -> Path:
 
     `epath.Path.resolve` is not used, because it would turn a URL into a local path.
     """
-    return value if is_remote(value) else pathlib.Path(value).absolute()
+    if is_remote(value):
+        return value
+    local = pathlib.Path(value)
+    return local.resolve() if ".." in local.parts else local.absolute()  # TensorStore rejects "..".
+
+
+def strict(value: Path) -> epath.Path:
+    """Returns an absolute path on which `exists`, `is_dir` and `glob` raise storage errors.
+
+    Use it to look for checkpoints, and for every path that Orbax gets. The result of `path` for a
+    URL is strict already.
+    """
+    return _StrictPath(absolute(value))
+
+
+def tensorstore_spec(folder: Path) -> dict[str, Any]:
+    """Returns the spec with which TensorStore opens a folder as a key-value store."""
+    if url := _URL.fullmatch(os.fspath(folder)):
+        bucket, _, prefix = f"{url[2].rstrip('/')}/".partition("/")
+        return {"driver": "gcs", "bucket": bucket, "path": prefix}
+    return {"driver": "file", "path": f"{absolute(folder)}/"}
+
+
+def check_holds_arrays(folder: Path, named: str) -> None:
+    """Raises a `ConfigError` if Orbax cannot use a folder, which the message calls `named`."""
+    if not is_remote(folder) and (unusable := _UNUSABLE.search(f"{absolute(folder)}/")):
+        raise ConfigError(
+            f"{named} cannot hold checkpoints, because Orbax misreads the {unusable[0]!r} in its "
+            "full path; rename that folder, or use a symbolic link to it"
+        )
 
 
 @contextlib.contextmanager
@@ -116,15 +189,40 @@ def deleting(what: object) -> Iterator[None]:
         print_warning(f"could not delete {what} ({short_message(error)}); remove it yourself")
 
 
+@contextlib.contextmanager
+def guarded(folder: Path, guard: Callable[[bool], None]) -> Iterator[None]:
+    """Makes `check_may_write` call `guard(waits)` for a folder and everything in it."""
+    prefix = f"{absolute(folder)}/"
+    _guards[prefix] = guard
+    try:
+        yield
+    finally:
+        del _guards[prefix]
+
+
+def check_may_write(target: Path, *, waits: bool = True) -> None:
+    """Raises `OSError` if this job has lost its lock on a folder that holds `target`.
+
+    Unless it `waits` for the storage when in doubt, it raises only for a loss that is known.
+    """
+    for prefix, guard in list(_guards.items()):
+        if f"{absolute(target)}/".startswith(prefix):
+            guard(waits)
+
+
 def write_atomically(target: Path, content: bytes) -> None:
     """Writes a file so that readers see either all of it or its previous version."""
+    check_may_write(target)
     if is_remote(target):  # An upload is atomic already.
         with as_os_error():
             target.write_bytes(content)
         return
     partial = target.with_suffix(".partial")
     try:
-        partial.write_bytes(content)
+        with partial.open("wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())  # Otherwise a power failure can leave the target empty.
     except OSError:
         with contextlib.suppress(OSError):  # It would keep a full disk full.
             partial.unlink()
@@ -257,7 +355,7 @@ def read_if_exists(path: Path) -> bytes | None:
     """
 
     def read() -> bytes | None:
-        return path.read_bytes() if path.exists() else None
+        return path.read_bytes() if strict(path).exists() else None
 
     return retried(f"reading {path}", read)
 

@@ -185,6 +185,12 @@ def test_the_only_training_files_of_version_0_4_are_not_held_out(tmp_path):
     assert f"{train} is trained on" in found.warning
 
 
+def test_a_pattern_may_be_in_a_folder_with_brackets(tmp_path):
+    own, other = touched(tmp_path, "[12]/a.jsonl 1/a.jsonl")
+    assert record_files.find(f"{tmp_path}/[12]/*.jsonl")[0] == [own]
+    assert record_files.find(f"{tmp_path}/[13]/*.jsonl")[0] == [other]
+
+
 def test_only_doubtful_records_are_trained_on_if_they_are_named(tmp_path):
     paths = touched(tmp_path, "game_dev.jsonl software_testing.jsonl")
     with pytest.raises(data.DataError, match="name it itself"):

@@ -12,7 +12,6 @@ from typing import Any
 
 import jax.numpy as jnp
 import numpy as np
-from etils import epath
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
@@ -138,7 +137,7 @@ class NodeCheckpoints(Checkpoints):
                     with storage.deleting(folder / "checkpoints" / str(part.step)):
                         _remove_part(self._root, part, manifests=False)
                         _remove_part(self._root, part, manifests=True)
-        for folder in (self._root / per_node.FOLDER).glob("[0-9]*"):
+        for folder in per_node.folders(self._root):
             if not any(folder.glob("[0-9]*.json")):
                 for empty in (folder / checksums.FOLDER, folder / "checkpoints", folder):
                     with contextlib.suppress(OSError):
@@ -172,7 +171,7 @@ def _remove_part(workdir: storage.Path, part: Part, *, manifests: bool) -> None:
         (folder / checksums.FOLDER / f"{part.step}.0.json").unlink(missing_ok=True)
         (folder / f"{part.step}.json").unlink()
         return
-    for path in epath.Path(folder, "checkpoints").glob(f"{part.step}*"):
+    for path in storage.strict(folder / "checkpoints").glob(f"{part.step}*"):
         if path.name.partition(".")[0] == str(part.step):  # An unfinished save has a suffix.
             path.rmtree()
 

@@ -74,7 +74,9 @@ def _path(folder: storage.Path, step: int) -> storage.Path:
 
 
 def _steps(folder: storage.Path) -> list[int]:
-    paths = retried(f"listing {folder}", lambda: list(folder.glob("best.*.msgpack")))
+    paths = retried(
+        f"listing {folder}", lambda: list(storage.strict(folder).glob("best.*.msgpack"))
+    )
     steps = (path.name.split(".")[1] for path in paths)
     return sorted(int(step) for step in steps if step.isdecimal())
 
@@ -93,10 +95,12 @@ def _read(path: storage.Path) -> Best | None:
 
 def _rename(source: storage.Path, target: storage.Path) -> None:
     with as_checkpoint_error(f"writing {target}"):
+        storage.check_may_write(target)
         source.replace(target)
 
 
 def _remove(folder: storage.Path, steps: Iterable[int]) -> None:
     for step in steps:
         with storage.deleting(_path(folder, step)):
+            storage.check_may_write(folder)
             _path(folder, step).unlink()

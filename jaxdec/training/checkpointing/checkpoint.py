@@ -64,7 +64,7 @@ def keep_existing(workdir: storage.Path, keep_every: int, *, exact: bool) -> Non
     These are the ones at its multiples, or unless `exact`, the first from each multiple on.
     """
     with as_checkpoint_error(f"marking the milestones in {workdir}"):
-        folders = workdir, *(workdir / per_node.FOLDER).glob("[0-9]*")
+        folders = workdir, *per_node.folders(workdir)
         saved = {folder: stored.stacked_steps(folder) for folder in folders}
         for previous, step in itertools.pairwise(sorted({0}.union(*saved.values()))):
             if step // keep_every > (step - 1 if exact else previous) // keep_every:
@@ -172,7 +172,7 @@ class Checkpoints:
             self._manager = retried(
                 f"opening {self._folder}",
                 lambda: manager.Manager(
-                    storage.absolute(self._folder), options=options, item_handlers=handlers
+                    storage.strict(self._folder), options=options, item_handlers=handlers
                 ),
             )
         finally:
@@ -236,7 +236,7 @@ class Checkpoints:
         if self._keep_every and step // self._keep_every > self._previous // self._keep_every:
             log["milestone"] = True
             self._preserve([step])
-        self._previous = step
+        is_repeated, self._previous = step == self._previous, step
         if self._is_shared:
             log["nodes"] = len(jax.tree.leaves(state.params)[0])
         items = ocp.args.Composite(
@@ -247,7 +247,9 @@ class Checkpoints:
         self._writing = f"writing a checkpoint of step {step} to {self._folder}"
         self._began = time.monotonic()
         with as_checkpoint_error(self._writing):
-            self._manager.save(step, args=items)
+            storage.check_may_write(self._folder)
+            if not self._manager.save(step, args=items) and not is_repeated:
+                raise FileExistsError(f"it already holds one of step {self._manager.latest_step()}")
             self._has_saved = True
             self._start_checksums(unfinished=step)
         if self._streams:
@@ -263,7 +265,12 @@ class Checkpoints:
             self._manager.wait_until_finished()
 
     def check(self) -> None:
-        """Raises `CheckpointError` if the latest save has failed. It does not wait for the disk."""
+        """Raises `CheckpointError` if the latest save has failed, or the workdir's lock is lost.
+
+        It does not wait for the disk.
+        """
+        with as_checkpoint_error(f"writing to {self.workdir}"):
+            storage.check_may_write(self._folder, waits=False)
         if self._manager.has_failed:
             Checkpoints.wait(self)
 

@@ -37,7 +37,7 @@ def save(run: Run, folder: storage.Path) -> None:
     Raises:
       CheckpointError: The parameters cannot be written.
     """
-    path = storage.absolute(folder / FOLDER)
+    path = storage.strict(folder / FOLDER)
     origin, has_any = run.origin, bool(jax.tree.leaves(run.model.frozen))
 
     def is_done() -> bool:

@@ -21,7 +21,7 @@ def has_frozen(folder: storage.Path) -> bool:
     """Returns whether a run's frozen parameters are saved completely, or are published ones."""
     if (reference := base_model.read(folder)) and reference.has_frozen:
         return True
-    path = folder / FROZEN  # In a bucket, a killed run can leave it unfinished under this name.
+    path = storage.strict(folder / FROZEN)  # In a bucket, a killed run can leave it unfinished.
     return retried(
         f"reading {path}", lambda: path.exists() and ocp.utils.is_checkpoint_finalized(path)
     )

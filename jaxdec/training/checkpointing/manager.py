@@ -10,7 +10,7 @@ import orbax.checkpoint as ocp
 
 from jaxdec import errors
 from jaxdec.distributed import hosts
-from jaxdec.storage import Path, deleting, short_message
+from jaxdec.storage import Path, check_may_write, deleting, short_message
 
 
 class _Deleter:
@@ -27,6 +27,7 @@ class _Deleter:
         with deleting(path := self._folder / str(step)):
             if os.path.islink(path):  # On several cores, Orbax would empty the link's target.
                 raise OSError("it is a symbolic link")
+            check_may_write(path)
             self._deleter.delete(step)
 
     def delete_steps(self, steps: Sequence[int]) -> None:

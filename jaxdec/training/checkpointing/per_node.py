@@ -47,6 +47,11 @@ def folder_of(workdir: storage.Path, node: int) -> storage.Path:
     return workdir / FOLDER / str(node)
 
 
+def folders(workdir: storage.Path) -> list[storage.Path]:
+    """Returns the folders of the nodes that this process sees in a workdir."""
+    return [workdir / FOLDER / x.name for x in storage.strict(workdir / FOLDER).glob("[0-9]*")]
+
+
 def write_manifest(folder: storage.Path, step: int, manifest: Manifest) -> None:
     """Writes `STEP.json` to a node's folder. It lists the nodes that save this checkpoint."""
     storage.write_atomically(folder / f"{step}.json", json.dumps(manifest._asdict()).encode())
@@ -55,9 +60,8 @@ def write_manifest(folder: storage.Path, step: int, manifest: Manifest) -> None:
 def list_parts(workdir: storage.Path) -> list[Part]:
     """Lists the single-node checkpoints, finished or not, that this process sees in a workdir."""
     parts = []
-    for folder in (workdir / FOLDER).glob("[0-9]*"):
-        saves = folder / "checkpoints"
-        finished = ocp.utils.checkpoint_steps(saves) if saves.is_dir() else []
+    for folder in map(storage.strict, folders(workdir)):
+        finished = ocp.utils.checkpoint_steps(folder / "checkpoints")
         for path in folder.glob("[0-9]*.json"):
             step, manifest = int(path.stem), Manifest(**json.loads(path.read_text()))
             parts.append(Part(step, int(folder.name), step in finished, manifest))

@@ -9,10 +9,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from etils import epath, epy
+from etils import epy
 
 from jaxdec import errors, nodes, storage
 from jaxdec._typing import PyTree
+from jaxdec.migration import unmerged
 from jaxdec.models.adapters.base import is_key
 from jaxdec.storage import retried
 from jaxdec.training.checkpointing import empty_arrays
@@ -26,11 +27,7 @@ Index = tuple[slice, ...]
 
 def kvstore_spec(folder: storage.Path) -> dict[str, Any]:
     """Returns the TensorStore spec of the key-value store that Orbax wrote to a folder."""
-    path = f"{storage.absolute(folder)}/"
-    return {
-        "driver": "ocdbt",
-        "base": path if storage.is_remote(folder) else {"driver": "file", "path": path},
-    }
+    return {"driver": "ocdbt", "base": storage.tensorstore_spec(folder)}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -131,10 +128,9 @@ def open_tree(folders: Sequence[storage.Path]) -> PyTree:
     If there are several `folders`, each holds the checkpoint of one node, and their arrays are
     concatenated along the leading axis.
     """
-    first = storage.absolute(folders[0])
-    metadata = retried(
-        f"reading {first}", lambda: ocp.PyTreeCheckpointHandler().metadata(epath.Path(first))
-    )
+    folders = [retried(f"reading {x}", functools.partial(unmerged.readable, x)) for x in folders]
+    first = storage.strict(folders[0])
+    metadata = retried(f"reading {first}", lambda: ocp.PyTreeCheckpointHandler().metadata(first))
 
     def stored(x: Any) -> StoredArray:
         shape = (len(folders) * x.shape[0], *x.shape[1:]) if x.shape else ()
@@ -163,7 +159,7 @@ def _restored_whole(folders: Sequence[storage.Path], tree: PyTree) -> PyTree:
     as_numpy = jax.tree.map(lambda _: ocp.RestoreArgs(restore_type=np.ndarray), tree)
 
     def restore(folder: storage.Path) -> PyTree:
-        path = epath.Path(storage.absolute(folder))
+        path = storage.strict(folder)
         alone = {jax.process_index()}
         options = ocp.options.MultiprocessingOptions(primary_host=None, active_processes=alone)
         handler = ocp.PyTreeCheckpointHandler(multiprocessing_options=options)

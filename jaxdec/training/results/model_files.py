@@ -35,6 +35,8 @@ def check_destination(
     publish.check_options(format, dtype, merge_onto)
     if retried(f"looking for {out}", out.exists):
         raise ConfigError(f"{out} exists; choose another path")
+    if format is None and out.suffix != ".safetensors":
+        storage.check_holds_arrays(out, str(out))
     if out.suffix == ".safetensors" and importlib.util.find_spec("safetensors") is None:
         raise ConfigError(f"writing {out} needs safetensors: pip install 'jaxdec[safetensors]'")
 
@@ -66,7 +68,7 @@ def write(arrays: PyTree, out: storage.Path, *, fits_on_device: bool) -> None:
         alone = ocp.options.MultiprocessingOptions(active_processes={0})
         with ocp.StandardCheckpointer(multiprocessing_options=alone) as checkpointer:
             checkpointer.save(
-                storage.absolute(out), {"value": arrays} if is_array(arrays) else arrays
+                storage.strict(out), {"value": arrays} if is_array(arrays) else arrays
             )
 
 

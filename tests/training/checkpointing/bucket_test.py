@@ -5,6 +5,7 @@ import os
 import pathlib
 import pickle
 import re
+import signal
 
 import numpy as np
 import pytest
@@ -75,6 +76,42 @@ call("train", "--config=/tmp/lora.py", "--workdir=gs://bucket/b", "--config.engi
 assert "bitwise equal" in call("replay", "gs://bucket/b/trace_00000000.npz")
 """
 
+# Trains until the file /tmp/finish exists. Its argument is the lease's expiry in seconds.
+JOB = """
+import os, pathlib, sys, time, jaxdec
+from jaxdec import storage
+from jaxdec.training.checkpointing import lease, stored
+from tests.programs import placements
+
+lease.RENEW_SECONDS, lease.EXPIRY_SECONDS = 0.2, float(sys.argv[1])
+workdir = "gs://bucket/100%20 é"
+
+def hold(progress):
+    if progress.step == 3:
+        while not stored.stacked_steps(storage.path(workdir)):
+            time.sleep(0.1)
+        print("holding", flush=True)
+        while not os.path.exists("/tmp/finish"):
+            time.sleep(0.1)
+
+fields = dict(eval_every=1, checkpoint_every=2, callbacks=[hold], workdir=workdir)
+jaxdec.fit(**placements.arguments(**fields))
+"""
+
+FORBIDDEN = """
+import pytest
+from jaxdec import errors, storage
+from jaxdec.training.checkpointing import stored
+
+storage.RETRY_SECONDS = ()
+folder = storage.path("gs://bucket/a")
+assert sorted(stored.steps(folder)) == [4]
+for part in ("a/checkpoints", "a/checkpoints/4", "a/nodes"):
+    storage.path("gs://bucket/forbidden").write_text(part)
+    with pytest.raises(errors.CheckpointError, match="Forbidden|403"):
+        stored.steps(folder)
+"""
+
 
 @pytest.fixture
 def cluster():
@@ -116,7 +153,39 @@ def test_hosts_without_a_shared_disk_are_killed_resume_bitwise_and_export(cluste
 @pytest.mark.usefixtures("plots")
 @pytest.mark.hosts
 def test_fit_restore_load_and_replay_use_a_bucket(cluster):
-    cluster.hosts[0].run("python", "-c", OTHER_COMMANDS)
+    cluster.hosts[0].run("python", "-c", OTHER_COMMANDS + FORBIDDEN)
+
+
+def _holding(host, expiry):
+    job = host.start("python", "-c", JOB, str(expiry))
+    until(lambda: "holding" in job.output(), job)
+    return job
+
+
+@pytest.mark.hosts
+@pytest.mark.weekly(reason="lock_test.py does this on a file system")
+@pytest.mark.release
+def test_a_second_job_is_refused_and_one_starts_after_a_kill(cluster):
+    first, second = cluster.hosts
+    job = _holding(first, runs.HANGS)
+    second.path("/tmp/finish").touch()
+    output = second.run("python", "-c", JOB, str(runs.HANGS), code=1)
+    assert re.search(r"ConfigError: .* is in use by process \d+ on host0; wait for it", output)
+    job.send_signal(signal.SIGKILL)
+    output = second.run("python", "-c", JOB, "5")
+    assert re.search(r"(?s)is locked by .* on host0; waiting .*checkpoint of step 2", output)
+
+
+@pytest.mark.hosts
+@pytest.mark.weekly(reason="lock_test.py does this on a file system")
+def test_a_job_that_was_replaced_while_it_was_paused_stops(cluster):
+    first, second = cluster.hosts
+    job = _holding(first, 5)
+    job.send_signal(signal.SIGSTOP)
+    _holding(second, 5)
+    first.path("/tmp/finish").touch()
+    job.send_signal(signal.SIGCONT)
+    assert "this job has lost its lock" in job.finish(1)
 
 
 @pytest.mark.parametrize(
