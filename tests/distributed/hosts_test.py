@@ -24,7 +24,7 @@ from jaxdec.errors import ConfigError, HostsError, TrainingInterruptedError
 from jaxdec.tools.runtime.profile import load
 from jaxdec.trainer import train_and_evaluate
 from jaxdec.training.build import build
-from jaxdec.training.checkpointing.checkpoint import Checkpoints
+from jaxdec.training.checkpointing import stored
 from jaxdec.training.configuration.settings import resolve
 from jaxdec.training.configuration.validate import validate
 from jaxdec.training.reporting.metrics import RunLog
@@ -48,13 +48,13 @@ def _config(**fields):
 
 
 def _params(folder):
-    manager = Checkpoints(folder, read_only=True)._manager
-    assert manager.latest_step() == FIELDS["steps"]
+    saved = stored.latest(folder)
+    assert saved.step == FIELDS["steps"]
+    saved.verify()
     here = jax.device_put(0, jax.devices()[0]).sharding
     like = build(_config()).initial_state()
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=here), like)
-    restored, _ = Checkpoints(folder, read_only=True).restore(FIELDS["steps"], like)
-    return jax.tree.leaves(restored)
+    return jax.tree.leaves(saved.restore(like, range(saved.nodes)))
 
 
 def _assert_same_end(folder, other):

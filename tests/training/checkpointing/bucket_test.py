@@ -34,7 +34,7 @@ EMULATOR = {
 DOWNLOAD = """
 import pickle, jax, jaxdec, orbax.checkpoint as ocp
 from jaxdec import storage
-from jaxdec.training.checkpointing.checkpoint import Checkpoints
+from jaxdec.training.checkpointing import stored
 from tests.support import runs
 
 assert runs.call("export", "gs://bucket/killed", "gs://bucket/model").returncode == 0
@@ -42,8 +42,8 @@ found = {"model": jax.device_get(ocp.StandardCheckpointer().restore("gs://bucket
 found["mean"] = jaxdec.load_arrays("gs://bucket/whole")
 for name in ("killed", "whole"):
     folder = storage.path(f"gs://bucket/{name}")
-    checkpoints = Checkpoints(folder, read_only=True)
-    found[name] = checkpoints.steps(), checkpoints.arrays(80), runs.records(folder)
+    arrays = jax.tree.map(lambda x: x.read(), stored.latest(folder).tree)
+    found[name] = sorted(stored.steps(folder)), arrays, runs.records(folder)
 with open("/tmp/found", "wb") as file:
     pickle.dump(found, file)
 """

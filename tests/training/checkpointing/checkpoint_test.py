@@ -23,7 +23,7 @@ from configs import quickstart
 from jaxdec.errors import CheckpointError, ConfigError, TrainingInterruptedError
 from jaxdec.trainer import train_and_evaluate
 from jaxdec.training.build import build
-from jaxdec.training.checkpointing import manager, restore
+from jaxdec.training.checkpointing import manager, restore, stored
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.reporting.metrics import RunLog
 from jaxdec.training.state import TrainState
@@ -308,7 +308,7 @@ def test_the_window_that_was_saved_is_that_of_its_step(tmp_path):
     checkpoints.save(1, state, window)
     window.extend({"train/loss_nodes": [9.0]} for _ in range(10_000))
     checkpoints.close()
-    assert len(Checkpoints(tmp_path).restore(1, state)[1]) == 5
+    assert len(stored.latest(tmp_path, step=1).window()) == 5
 
 
 def test_a_corrupt_checkpoint_without_another_is_named(unsummarized):

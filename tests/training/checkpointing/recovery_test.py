@@ -14,8 +14,10 @@ import tensorstore as ts
 
 import jaxdec
 from jaxdec.errors import CheckpointError, ConfigError, TrainingInterruptedError
-from jaxdec.training.checkpointing import checksums, restore
+from jaxdec.training.checkpointing import checksums
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
+from jaxdec.training.loop.store import Store
+from jaxdec.training.processes import JAX_PROCESSES
 from jaxdec.training.state import TrainState
 from tests.programs import placements
 from tests.support import runs
@@ -39,8 +41,8 @@ def folder(request, tmp_path):
 
 
 def _resumed_step(folder):
-    with Checkpoints(folder) as checkpoints:
-        return restore.resume(checkpoints, _state(0), print, is_alone=True)[0].step
+    store = Store(mock.Mock(processes=JAX_PROCESSES), folder)
+    return store.read_newest(lambda saved: saved.restore(_state(0), range(2)), print).step
 
 
 def test_read_errors_are_retried_and_are_never_damage(folder, monkeypatch):
