@@ -146,7 +146,7 @@ def test_a_run_goes_from_one_process_to_two_and_back(alone, tmp_path, monkeypatc
     with pytest.raises(TrainingInterruptedError):
         train_and_evaluate(_config(), tmp_path)
     monkeypatch.undo()
-    assert Checkpoints(tmp_path, read_only=True).latest_step() == 8
+    assert stored.latest(tmp_path).step == 8
 
     pair = HostPair(tmp_path)
     pair.wait_for_records(2)  # of steps 5 and 10
@@ -154,7 +154,7 @@ def test_a_run_goes_from_one_process_to_two_and_back(alone, tmp_path, monkeypatc
     (first, first_error), (second, second_error) = pair.end()
     assert (first, second) == (75, 75), (first_error, second_error)
     assert first_error == second_error
-    step = Checkpoints(tmp_path, read_only=True).latest_step()
+    step = stored.latest(tmp_path).step
     assert 8 < step < FIELDS["steps"]
     assert f"SIGTERM at step {step}; the state is saved" in first_error
 
