@@ -17,6 +17,7 @@ from jax.typing import DTypeLike
 
 from jaxdec import errors
 from jaxdec.errors import ConfigError
+from jaxdec.xla.platforms import host_device
 
 # The dtype of each format's codes. Two codes of "nf4" share a byte, because NumPy and some
 # versions of JAX would give each `uint4` a byte of its own.
@@ -71,13 +72,11 @@ def quantize(matrix: np.ndarray, format: str) -> tuple[np.ndarray, np.ndarray]:
 
     It runs on the CPU unless JAX_PLATFORMS excludes that, so that all peers round alike.
     """
-    platforms = getattr(jax.config, "jax_platforms", None) or "cpu"
-    device = jax.local_devices(backend="cpu" if "cpu" in platforms else None)[0]
     inputs, outputs = matrix.shape
     groups = matrix.T.reshape(-1, math.gcd(inputs, GROUP))  # transformers stores the transpose.
     chunks = np.split(groups, range(_CHUNK, len(groups), _CHUNK))
     chunks[-1] = np.pad(chunks[-1], [(0, -len(groups) % _CHUNK), (0, 0)])
-    with jax.default_device(device):
+    with jax.default_device(host_device()):
         found = [_quantize_groups(x, format) for x in chunks]
     codes, scales = (np.concatenate(x)[: len(groups)] for x in zip(*found, strict=True))
     return codes.reshape(outputs, -1).T, scales.reshape(outputs, -1).T

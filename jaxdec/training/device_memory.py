@@ -28,6 +28,7 @@ from jaxdec.xla import cache, internals
 from jaxdec.xla.dispatch import Lifted
 from jaxdec.xla.footprint import buffers, peak
 from jaxdec.xla.per_node import Simulated
+from jaxdec.xla.platforms import host_device
 
 FRACTION = "XLA_CLIENT_MEM_FRACTION"  # The share of a GPU's memory that JAX takes.
 _DEPRECATED_FRACTION = "XLA_PYTHON_CLIENT_MEM_FRACTION"
@@ -56,7 +57,7 @@ def _card_beyond_pool() -> int:
 
 def room_for(tree: Any) -> contextlib.AbstractContextManager[Any]:
     """Makes the CPU the default device, if a copy of `tree` would nearly fill the usual one."""
-    return contextlib.nullcontext() if has_room_for(tree) else jax.default_device("cpu")
+    return contextlib.nullcontext() if has_room_for(tree) else jax.default_device(host_device())
 
 
 def has_room_for(tree: Any) -> bool:

@@ -1,7 +1,7 @@
-"""Keeps JAX from searching for a TPU on machines that have none.
+"""Decides which of JAX's platforms a process uses.
 
-libtpu may be installed only to compile for TPUs. It would then query a cloud metadata server at
-startup, and wait a long time for an answer.
+libtpu may be installed only to compile for TPUs. On a machine without one, it would query a cloud
+metadata server at startup, and wait a long time for an answer.
 """
 
 import contextlib
@@ -12,8 +12,12 @@ import pathlib
 import pkgutil
 import sys
 from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING
 
 from jaxdec.xla import memory
+
+if TYPE_CHECKING:
+    import jax
 
 VARIABLE = "JAX_PLATFORMS"
 # JAX sets these variables on any machine, so they do not indicate a TPU.
@@ -58,6 +62,14 @@ def choice(
     if not all("cuda" in name for name in others):
         return None
     return "cuda,cpu" if others and _has(devices, GPUS) else "cpu"
+
+
+def host_device() -> "jax.Device":
+    """Returns the device for work in host memory: the CPU, unless JAX_PLATFORMS leaves it out."""
+    import jax
+
+    allowed = getattr(jax.config, "jax_platforms", None) or "cpu"
+    return jax.local_devices(backend="cpu" if "cpu" in allowed else None)[0]
 
 
 def may_use_tpu() -> bool:

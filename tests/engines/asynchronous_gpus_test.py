@@ -79,6 +79,24 @@ def test_threads_stack_their_states_only_on_the_host_and_replay(monkeypatch, tmp
     assert not replay.differences(built(**restored), [*map(trace.load, second.glob("trace_*"))])
 
 
+FIT_TWICE = """
+import sys, numpy as np, optax, jaxdec
+data = np.ones((8, 1), "float32")
+for _ in range(2):  # The second call restores the run.
+    result = jaxdec.fit(
+        {"w": np.ones(3, "float32")}, lambda model, x: (model["w"] ** 2).mean() * x.mean(),
+        train=data, test=data, optimizer=optax.sgd(0.1), engine="async", topology="odd_hops",
+        nodes=2, steps=4, batch_size=8, workdir=sys.argv[1],
+    )
+    assert 0.6 < result.params["w"][0] < 0.85  # About (1 - 0.2 / 3) ** 4.
+"""
+
+
+@pytest.mark.gpu(only=True, cards=2)
+def test_threads_need_no_cpu_backend(tmp_path):
+    gpus.run("-c", FIT_TWICE, tmp_path, cards=2, env={"JAX_PLATFORMS": "cuda"})
+
+
 @pytest.mark.slow
 def test_workers_with_several_devices_load_on_one(monkeypatch, tmp_path):
     config = _tiny.on_digits(adpsgd_imagenet.get_config("fast"))

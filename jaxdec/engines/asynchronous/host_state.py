@@ -14,6 +14,7 @@ from jaxdec.training.loop.store import Note, Start, Store
 from jaxdec.training.placement import Placement
 from jaxdec.training.processes import Processes
 from jaxdec.training.tasks.objective import Objective
+from jaxdec.xla.platforms import host_device
 
 
 class _InTurns(Placement):
@@ -45,13 +46,13 @@ class _Evaluation(Evaluation):
     def mean_model(
         self, params: PyTree, statistics: PyTree, weights: jax.Array | None = None
     ) -> tuple[PyTree, PyTree]:
-        with jax.default_device("cpu"):
+        with jax.default_device(host_device()):
             mean = node.on_host(self._mean(params, statistics, weights))
         params, statistics = jax.device_put(mean)
         return params, self.recalibrate(params, statistics)
 
     def _consensus_distance(self, params: PyTree, statistics: PyTree, known: PyTree) -> np.ndarray:
-        with jax.default_device("cpu"):
+        with jax.default_device(host_device()):
             return super()._consensus_distance(params, statistics, None)
 
 
@@ -65,6 +66,6 @@ class HostStore(Store):
     """A `Store` that creates or restores the state in host memory."""
 
     def start(self, note: Note) -> Start:
-        with jax.default_device("cpu"):
+        with jax.default_device(host_device()):
             start = super().start(note)
         return start._replace(state=node.on_host(start.state))

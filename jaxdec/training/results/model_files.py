@@ -20,6 +20,7 @@ from jaxdec.errors import ConfigError, warn
 from jaxdec.models import publish, pure, stored_weights
 from jaxdec.models.adapters.base import by_name, is_array, is_key
 from jaxdec.storage import as_checkpoint_error, retried
+from jaxdec.xla.platforms import host_device
 
 with epy.lazy_imports():
     import orbax.checkpoint as ocp
@@ -74,11 +75,7 @@ def write(arrays: PyTree, out: storage.Path, *, fits_on_device: bool) -> None:
 
 def _portable_sharding() -> jax.NamedSharding:
     """Returns a mesh of one device, of which Orbax records only the number, not the platform."""
-    try:
-        device = jax.devices("cpu")[0]
-    except RuntimeError:  # JAX_PLATFORMS leaves out the CPU.
-        device = jax.devices()[0]
-    return jax.NamedSharding(jax.sharding.Mesh([device], ("device",)), jax.P())
+    return jax.NamedSharding(jax.sharding.Mesh([host_device()], ("device",)), jax.P())
 
 
 def token_folder(config: ConfigDict) -> pathlib.Path | None:
