@@ -64,6 +64,23 @@ def test_recent_amd_gpus_compute_in_bfloat16():
         assert blocks.fast_dtype(_device("rocm 7", name)) == "float32"
 
 
+def _pretend_gpu_libraries(monkeypatch, backend, driver, nccl):
+    library = types.SimpleNamespace(
+        cuDriverGetVersion=lambda x: x.__setitem__(0, driver),
+        ncclGetVersion=lambda x: x.__setitem__(0, nccl),
+    )
+    monkeypatch.setattr(ctypes, "CDLL", lambda _: library)
+    monkeypatch.setattr(jax, "local_devices", lambda: [_device(backend)])
+
+
+def test_two_streams_need_an_nccl_that_orders_its_launches(monkeypatch):
+    _pretend_gpu_libraries(monkeypatch, "cuda 12090", 12090, nccl=22602)
+    assert streams.choose("gpu", nodes=2, devices=4, disabled=()).are_separate
+    _pretend_gpu_libraries(monkeypatch, "cuda 12090", 12090, nccl=22501)
+    with pytest.warns(UserWarning, match=r"NCCL 2\.25\.1, .* install NCCL 2\.26"):
+        assert streams.choose("gpu", nodes=2, devices=4, disabled=()) == streams.Streams(False, {})
+
+
 @pytest.mark.parametrize(
     ("backend", "driver", "order", "cause"),
     [
@@ -74,9 +91,7 @@ def test_recent_amd_gpus_compute_in_bfloat16():
     ],
 )
 def test_a_library_that_loses_the_overlap_is_named(backend, driver, order, cause, monkeypatch):
-    library = types.SimpleNamespace(cuDriverGetVersion=lambda x: x.__setitem__(0, driver))
-    monkeypatch.setattr(ctypes, "CDLL", lambda _: library)
-    monkeypatch.setattr(jax, "local_devices", lambda: [_device(backend)])
+    _pretend_gpu_libraries(monkeypatch, backend, driver, nccl=22602)
     monkeypatch.setattr(streams.errors, "warn", warn := mock.Mock())
     monkeypatch.setenv("NCCL_LAUNCH_ORDER_IMPLICIT", order)
     streams.choose("gpu", nodes=4, devices=4, disabled=())

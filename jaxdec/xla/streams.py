@@ -61,6 +61,12 @@ def choose(
     """
     if platform != "gpu" or not 1 < nodes < devices or "second_stream" in disabled:
         return Streams(False, {})
+    if nccl := _unordered_nccl():
+        errors.warn(
+            f"two streams could deadlock with NCCL {nccl}, so the collectives within a node wait "
+            "for gossip; install NCCL 2.26 or newer"
+        )
+        return Streams(False, {})
     if jax.process_count() > 1 and _SPLITTING not in os.environ.get("XLA_FLAGS", ""):
         errors.warn(
             f"XLA_FLAGS lacks --{_SPLITTING}=false, so gossip may stop overlapping after an "
@@ -79,6 +85,17 @@ def choose(
         has_shardy = jax.config.values.get("jax_use_shardy_partitioner", True)
         return Streams(True, options, annotates=True, groups=has_shardy)
     return Streams(True, {"xla_gpu_collective_domain_assignment": "scale_up_fabric"})
+
+
+def _unordered_nccl() -> str | None:
+    """Returns the version of the NCCL that JAX uses, if it lacks NCCL_LAUNCH_ORDER_IMPLICIT."""
+    if "cuda" not in jax.local_devices()[0].client.platform_version:
+        return None
+    version = ctypes.c_int()
+    # JAX's plugin has loaded the copy from pip under this name, if there is one.
+    ctypes.CDLL("libnccl.so.2").ncclGetVersion(ctypes.pointer(version))
+    code = version.value
+    return f"{code // 10000}.{code // 100 % 100}.{code % 100}" if code < 22600 else None
 
 
 def _serial_launches() -> str | None:
