@@ -300,7 +300,7 @@ def meet(
 
     This process has index `process` out of `processes`. `coordinator` is the HOST:PORT of process
     0, `token` is a secret that the job's processes share, and `service_port` is the port for JAX's
-    coordination service. If HOST is a loopback address, only loopback is used.
+    coordination service. If HOST is an IP address of process 0's machine, it listens only there.
 
     Returns:
       The connections to monitor for heartbeats, and the address of JAX's coordination service.
@@ -323,23 +323,25 @@ def meet(
         "process": process,
         "name": f"process {process} (pid {os.getpid()} on {socket.gethostname()}",
     }
-    local = launchers.loopback(coordinator) and launchers.LOOPBACK
     with contextlib.ExitStack() as opened:
         if process == 0:
+            own = launchers.listening_address(coordinator)
             # Reserved from the start, and released just before JAX's service takes it.
-            with _listening(f"--service_port={service_port}", local, service_port or 0) as reserved:
+            with _listening(f"--service_port={service_port}", own, service_port or 0) as reserved:
                 service = reserved.getsockname()[1]
                 peers = _accept_peers(coordinator, int(port), processes, token, deadline, opened)
             for peer in peers:
                 peer.send({"service": service, "name": hello["name"]})
             opened.pop_all()
-            return peers, f"127.0.0.1:{service}"
+            host = f"[{own}]" if ":" in own else own or launchers.LOOPBACK
+            return peers, f"{host}:{service}"
         host = host.strip("[]")
         peer = Peer(_reach(coordinator, host, int(port), deadline, opened), "process 0")
         answer = _join(coordinator, peer, hello, token, deadline + ANSWER)
         peer.name = answer["name"]
         opened.pop_all()
-        return [peer], _relay((local or host, answer["service"]), time.monotonic() + timeout)
+        upstream = launchers.loopback(coordinator) or host, answer["service"]
+        return [peer], _relay(upstream, time.monotonic() + timeout)
 
 
 def meet_again(job: launchers.Job, timeout: float) -> dict[int, socket.socket]:
@@ -408,8 +410,9 @@ def _accept_peers(
     """
     found: dict[int, Peer] = {}
     hint = "check that it runs with the same --coordinator, or raise --connect_timeout"
+    own = launchers.listening_address(coordinator)
     with (
-        _listening(f"--coordinator={coordinator}", launchers.loopback(coordinator), port) as server,
+        _listening(f"--coordinator={coordinator}", own, port) as server,
         contextlib.closing(handshake.accept(server, token, deadline)) as arrivals,
     ):
         while missing := sorted(set(range(1, processes)) - found.keys()):

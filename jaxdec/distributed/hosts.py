@@ -17,7 +17,7 @@ from jax.experimental import multihost_utils
 
 from jaxdec.distributed import autotuning, gpus, job_file
 from jaxdec.distributed.control_sockets import GRACE, HANGS, Watch, end_process, meet, meet_again
-from jaxdec.distributed.launchers import LOOPBACK, Job, find, loopback
+from jaxdec.distributed.launchers import LOOPBACK, Job, find, listening_address
 from jaxdec.distributed.watchdog import MainThread
 from jaxdec.errors import EXIT_CODES, HostsError, exit_code, print_warning
 from jaxdec.xla import cache, flags, internals
@@ -112,7 +112,7 @@ def _connected(
 
     with main.hearing():
         try:
-            bind = service if loopback(job.coordinator) else None
+            bind = service if listening_address(job.coordinator) else None
             _start_jax(service, bind, job.processes, job.process, timeout)
             _extend_xla_timeouts(watchdog_seconds)
             _prepare_backend(job.process, spans_hosts)
@@ -143,7 +143,7 @@ def _start_jax(
     service: str, bind: str | None, processes: int, process: int, timeout: float
 ) -> None:
     jax.config.update("jax_enable_preemption_service", False)  # The trainer handles SIGTERM.
-    _bypass_proxy(service.rpartition(":")[0])
+    _bypass_proxy(service.rpartition(":")[0].strip("[]"))
     try:
         # JAX's timeouts abort with a stack trace, so ours must come first.
         jax.distributed.initialize(

@@ -192,6 +192,28 @@ def loopback(coordinator: str) -> str:
         return LOOPBACK if host.lower() == "localhost" else ""
 
 
+def listening_address(coordinator: str) -> str:
+    """Returns the address at which process 0 listens for HOST:PORT, or "" for all interfaces.
+
+    That is HOST if it is an IP address of this machine. A name may have another address on the
+    other hosts, and an address behind NAT belongs to a router.
+    """
+    host = coordinator.rpartition(":")[0].strip("[]")
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return loopback(coordinator)
+    family = socket.AF_INET6 if address.version == 6 else socket.AF_INET
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind((host, 0))
+            # Linux can be set to bind any address, but not to route from it. Nothing is sent.
+            probe.connect(probe.getsockname())
+    except OSError:
+        return loopback(coordinator)
+    return "" if address.is_unspecified else host
+
+
 def free_port() -> int:
     """Returns a TCP port that is free on this host."""
     with socket.socket() as probe:
