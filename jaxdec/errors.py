@@ -232,6 +232,7 @@ class NotFiniteError(RuntimeError):
 
 
 RETRY = 75  # EX_TEMPFAIL: the exit code after which a scheduler should restart the job.
+_DIVERGED_CODE = "JAXDEC_DIVERGED_EXIT_CODE"
 EXIT_CODES: dict[type[Exception], int] = {
     ConfigError: 2,
     DataError: 2,
@@ -253,4 +254,7 @@ def exit_code(error: BaseException) -> int:
         return error.code
     if isinstance(error, KeyboardInterrupt):
         return 130
+    # Kubernetes tells failures apart only by their codes, and must not restart a diverged run.
+    if isinstance(error, TrainingDivergedError) and _DIVERGED_CODE in os.environ:
+        return int(os.environ[_DIVERGED_CODE])
     return next((EXIT_CODES[kind] for kind in type(error).mro() if kind in EXIT_CODES), 1)

@@ -7,11 +7,12 @@ metadata:
   name: jaxdec
 spec:
   # When a pod fails (code 1), or is evicted or late (code 75), all pods restart and resume from
-  # the newest checkpoint. A config that cannot run (code 2) fails the JobSet.
+  # the newest checkpoint. An invalid config (code 2) or divergence (code 3) fails the JobSet.
   failurePolicy:
     maxRestarts: 100
     rules:
-      - action: FailJobSet
+      - name: restartCannotHelp
+        action: FailJobSet
         onJobFailureReasons: [PodFailurePolicy]
   network:
     enableDNSHostnames: true
@@ -31,7 +32,7 @@ spec:
                 onExitCodes:
                   containerName: train
                   operator: In
-                  values: [2]
+                  values: [2, 3]
           template:
             spec:
               restartPolicy: Never
@@ -50,6 +51,8 @@ spec:
                           fieldPath: metadata.labels['batch.kubernetes.io/controller-uid']
                     - name: JAXDEC_NOTICE_SECONDS # the grace period; a slower save warns
                       value: '120'
+                    - name: JAXDEC_DIVERGED_EXIT_CODE # in place of 1, which a lost pod causes too
+                      value: '3'
                     - name: JAX_COORDINATOR_ADDRESS
                       value: jaxdec-workers-0-0.jaxdec:9999
                   resources:

@@ -25,6 +25,7 @@ from jaxdec.errors import (
     PeerLostError,
     PeerTimeoutError,
     exit_code,
+    exit_now,
     print_error,
     print_warning,
 )
@@ -321,14 +322,24 @@ class World:
             self.transport.post_to_peers("failed", (code, reason))
             self.transport.flush()
 
-    def leave(self) -> None:
-        """Finalizes MPI, unless a process has died or timed out.
+    def leave(self, code: int) -> None:
+        """Finalizes MPI before an exit with `code`, unless a process has died or timed out.
 
-        Finalizing waits for all processes, so it could hang if one is lost.
+        Finalizing waits for all processes, so it could hang if one is lost. If one dies only now,
+        as while its script exports the model, the others fail: mpirun would report a success.
         """
-        if not (self.transport.lost or self._former):
-            from mpi4py import MPI
+        from mpi4py import MPI
 
+        if self.transport.lost or self._former or self._has_lost_hosts:
+            return
+        try:
+            with self.among(self.members, "exit"):
+                self.meet()
+        except (PeerLostError, PeerTimeoutError) as error:
+            if code == 0:
+                print_error(f"error: {error}")
+                exit_now(1)
+        else:
             MPI.Finalize()
 
     def announce_exit(self, code: int) -> None:
@@ -416,10 +427,10 @@ def connect(
         world.announce_exit(code)
         # Finalizing waits for all ranks, and only these exit codes are shared by all of them.
         if code in (2, RETRY):
-            world.leave()
+            world.leave(code)
         raise
     world.announce_exit(0)
-    world.leave()
+    world.leave(0)
 
 
 def choose_coordinator(environment: Mapping[str, str], timeout: float) -> str:

@@ -107,6 +107,12 @@ def test_mpi_processes_that_are_stopped_while_python_starts_are_retried(
     launch.finish(75)
 
 
+def test_an_mpi_job_fails_if_a_process_is_killed_after_training(cluster, tmp_path):
+    text = "import os, jaxdec\nif jaxdec.is_first_process(): os.kill(os.getpid(), 9)"
+    launch = "jaxdec", "launch", "--processes=2", "--engine=host"
+    assert "error: worker 0 is lost" in cluster.head.run(*launch, *_script(tmp_path, text), code=1)
+
+
 PREEMPT_LAST_HOST = """
 import jax, signal
 from jaxdec.training.reporting.metrics import RunLog
@@ -247,7 +253,49 @@ def test_a_job_on_one_host_listens_only_on_loopback(cluster, tmp_path):
     assert {host for host, _ in found - others} <= {"127.0.0.1", "[::ffff:127.0.0.1]"}
 
 
-@pytest.mark.weekly(reason="repeats the test above for the MPI engines")
+@pytest.mark.weekly("ipv6", "nat")
+@pytest.mark.parametrize("kind", ["ipv4", "ipv6", "nat"])
+def test_a_coordinator_listens_only_at_an_address_of_its_own(kind, cluster, tmp_path):
+    (script := tmp_path / "listeners.py").write_text(LISTENERS)
+    address = {"ipv4": f"{NETWORK}.2", "ipv6": "[fd77::2]", "nat": "10.78.0.1"}[kind]
+    first, second, _ = cluster.hosts
+    if kind == "ipv6":
+        first.run("ip", "addr", "add", "fd77::2/64", "dev", "eth0", "nodad")
+        second.run("ip", "addr", "add", "fd77::3/64", "dev", "eth0", "nodad")
+    elif kind == "nat":
+        first.run("sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_nonlocal_bind")
+        first.run("ip", "route", "add", "default", "via", f"{NETWORK}.1")
+        second.run("ip", "route", "add", "default", "via", f"{NETWORK}.1")
+        chain = "type nat hook output priority -100;"
+        second.run(
+            "nft",
+            f"table ip nat {{ chain c {{ {chain} ip daddr {address} dnat to {NETWORK}.2; }}; }}",
+        )
+    job = {"JAX_COORDINATOR_ADDRESS": f"{address}:9999", "JAXDEC_SERVICE_PORT": "9998"}
+
+    def start(host, index):
+        env = job | {"JAXDEC_PROCESSES": "2", "JAXDEC_PROCESS": index}
+        return host.start("python", script, env=env)
+
+    pods = [start(first, "0")]
+    until(lambda: ":9999" in first.run("ss", "-ltn"), *pods)
+    waiting = first.run("ss", "-ltn")
+    pods.append(start(second, "1"))
+    connected, _ = (pod.finish() for pod in pods)
+    found = re.findall(r"(\S+):999[89] ", waiting + connected)
+    assert len(found) == 3  # The coordinator, the port reserved for JAX's service, and the service.
+    assert set(found) <= ({"*"} if kind == "nat" else {address, f"[::ffff:{address}]"})
+
+
+def test_the_pods_of_a_diverged_run_exit_with_the_code_that_the_jobset_names(cluster, tmp_path):
+    cluster.environment["JAXDEC_DIVERGED_EXIT_CODE"] = "3"
+    fields = "nodes=2", "model.hidden=()", "algorithm.learning_rate=1e38", "schedule.warmup_steps=0"
+    flags = "--config=quickstart", f"--workdir={tmp_path}/run", *(f"--config.{x}" for x in fields)
+    for pod in cluster.start_pods("jaxdec", "train", *flags, count=2):
+        assert "not finite" in pod.finish(3)
+
+
+@pytest.mark.weekly(reason="repeats a test above for the MPI engines")
 def test_mpi_workers_on_one_host_open_no_port(cluster, tmp_path):
     script, _ = _script(
         tmp_path, "import os, jaxdec; jaxdec.initialize(engine='host'); os.system('ss -ltnp')"

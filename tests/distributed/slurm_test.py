@@ -13,6 +13,7 @@ import pytest
 from jaxdec.data import huggingface
 from jaxdec.errors import ConfigError
 from jaxdec.tools.compare import rows
+from jaxdec.tools.launch import job_files
 from jaxdec.training.reporting.metrics import read_records
 from tests import STARTUP
 from tests.support import runs, slurm
@@ -140,6 +141,67 @@ def test_mpi_workers_are_signalled_requeued_and_resumed(cluster, tmp_path):
     assert 0 < step < 600
     assert list(_losses(tmp_path / "run")) == list(range(10, 601, 10))
     assert runs.summary(tmp_path / "run")["processes"] == 2
+
+
+HELD = """
+import os, time, jaxdec
+jaxdec.initialize(engine={engine!r})
+import jax, numpy as np, optax
+
+def loss(model, batch):  # Only a requeued job is fast enough to finish.
+    jax.debug.callback(lambda: time.sleep("SLURM_RESTART_COUNT" not in os.environ))
+    return (model["w"] ** 2).mean() * batch.mean()
+
+jaxdec.fit(
+    {{"w": np.ones(3, "float32")}},
+    loss,
+    train=np.ones((8, 1), "float32"),
+    optimizer=optax.sgd(0.001),
+    engine={engine!r},
+    topology="odd_hops",
+    nodes=2,
+    steps=1000,
+    log_every=2,
+    batch_size=8,
+    workdir="run",
+)
+"""
+
+
+def _start_training(cluster, folder, engine, hosts=2):
+    (folder / "held.py").write_text(HELD.format(engine=engine))
+    cluster.environment["JAX_NUM_CPU_DEVICES"] = "1"
+    shape = job_files.Shape(hosts, 2 // hosts, 2 // hosts, engine)
+    (folder / "job.sbatch").write_text(job_files.render_shaped("slurm", shape, ["held.py"]))
+    number = _submit(cluster, folder, "sbatch job.sbatch")
+    until(lambda: read_records(folder / "run") or _has_ended(cluster, number))
+    return number, folder / f"jaxdec-{number}.out"
+
+
+@pytest.mark.weekly(reason="launch_test.py gives the job file this notice with a stand-in for srun")
+@pytest.mark.release
+@pytest.mark.parametrize(("engine", "hosts"), [("host", 2), ("async", 2), ("host", 1)])
+def test_preempted_mpi_workers_save_and_are_requeued(engine, hosts, cluster, tmp_path):
+    number, _ = _start_training(cluster, tmp_path, engine, hosts)
+    _submit(cluster, tmp_path, "sbatch --partition=urgent --nodes=4 --exclusive --wrap=true")
+    output = _finish(cluster, tmp_path, number)
+    print(output)
+    assert slurm.job(cluster, number)["Restarts"] == "1"
+    step = int(re.search(r"SIGTERM at step (\d+); the state is saved", output)[1])
+    assert 0 < step < 1000
+    assert f"from the checkpoint of step {step}" in output
+    assert runs.summary(tmp_path / "run")["processes"] == 2
+
+
+@pytest.mark.weekly(reason="launch_test.py cancels each job file with a stand-in for scontrol")
+@pytest.mark.release
+@pytest.mark.parametrize("engine", ["spmd", "host"])
+def test_a_cancelled_job_is_not_requeued(engine, cluster, tmp_path):
+    number, log = _start_training(cluster, tmp_path, engine)
+    cluster.head.run("scancel", number)
+    until(lambda: slurm.job(cluster, number)["JobState"] != "COMPLETING")
+    job = slurm.job(cluster, number)
+    assert (job["JobState"], job["Restarts"]) == ("CANCELLED", "0"), log.read_text()
 
 
 SWEEP = """

@@ -22,7 +22,11 @@ SchedulerParameters=sched_interval=1,batch_sched_delay=0
 SlurmdParameters=config_overrides
 GresTypes=gpu
 NodeName=host[0-{last}] CPUs=4 Gres=gpu:4
-PartitionName=all Nodes=ALL Default=YES
+# A job in the second partition preempts the others, which get a notice and ten minutes.
+PreemptType=preempt/partition_prio
+PreemptMode=CANCEL
+PartitionName=all Nodes=ALL Default=YES GraceTime=600
+PartitionName=urgent Nodes=ALL PriorityTier=2
 """
 
 

@@ -22,9 +22,12 @@ from jaxdec.training.configuration import recipes
 from jaxdec.xla import compiler
 from tests import ROOT
 from tests.support import runs
+from tests.support.cluster import Cluster
 
 PATH = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
 LAUNCH = ROOT / "experiments" / "launch"
+# A stand-in for mpirun says this in place of a process that has finished.
+SUCCESS = """echo 'jaxdec tells the job file {"process": 0, "exit": 0}' >&2"""
 
 
 def _config(**fields):
@@ -196,26 +199,108 @@ def test_scripts_pass_shellcheck(script):
     assert done.returncode == 0, done.stdout
 
 
-def test_slurm_requeues_what_was_interrupted_and_nothing_else(tmp_path):
-    text = (LAUNCH / "slurm.sbatch").read_text()
-    for directive in ("--signal=TERM@120", "--requeue", "--ntasks-per-node=1"):
-        assert f"#SBATCH {directive}\n" in text
-    fakes = {"srun": 'echo srun "$@"; exit "$CODE"', "scontrol": 'echo scontrol "$@"'}
-    for name, body in fakes.items():
-        (tmp_path / name).write_text(f"#!/bin/sh\n{body}\n")
-        (tmp_path / name).chmod(0o755)
-    for code, restarts in ((75, 0), (143, 99), (75, 100), (2, 0), (1, 0), (0, 0)):
-        done = subprocess.run(
-            ["bash", LAUNCH / "slurm.sbatch", "--config=a b"],
-            env={"PATH": f"{tmp_path}:{PATH}", "SLURM_JOB_ID": "7"}
-            | {"CODE": str(code), "SLURM_RESTART_COUNT": str(restarts)},
-            capture_output=True,
-            text=True,
-            check=False,
-        )
+def _stand_ins(folder, **bodies):
+    """Writes shell scripts, and returns a PATH on which they replace the real programs."""
+    for name, body in bodies.items():
+        (folder / name).write_text(f"#!/bin/bash\n{body}\n")
+        (folder / name).chmod(0o755)
+    return f"{folder}:{PATH}"
+
+
+def _slurm_file(engine, folder, **variables):
+    """Runs the job file of an engine, with stand-ins for Slurm and Open MPI."""
+    starter = f'echo "bind=$SLURM_CPU_BIND" "$@"; {SUCCESS}; eval "$THEN"'
+    path = _stand_ins(
+        folder,
+        srun=f'if [ "${{!#}}" = cat ]; then eval "${{NOTICE:-cat}}"; else {starter}; fi',
+        mpirun=starter,
+        scontrol='case $1 in show) echo "${STATE:-a}" ;; *) echo scontrol "$@" ;; esac',
+        python='case $3 in launch) cat "$JOB_FILE" ;; *) echo a ;; esac',  # It starts faster.
+    )
+    job = folder / "job.sbatch"
+    job.write_text(job_files.render_shaped("slurm", job_files.Shape(2, 4, 4, engine), ["train"]))
+    env = {"PATH": path, "SLURM_NTASKS_PER_NODE": "4", "SLURM_NTASKS": "2", "SLURM_JOB_ID": "7"}
+    env |= {"SLURMD_NODENAME": "a", "JAXDEC_HUB": "hub", "JOB_FILE": LAUNCH / "mpirun.sh"}
+    options = dict(cwd=folder, capture_output=True, text=True, timeout=runs.HANGS)
+    return subprocess.run(["bash", job], env=env | variables, check=False, **options)
+
+
+@pytest.mark.parametrize("engine", ["spmd", "host", "peers"])
+def test_slurm_requeues_what_was_interrupted_and_nothing_else(engine, tmp_path):
+    for code, restarts, state, is_requeued in (
+        (75, 0, "JobState=RUNNING Reason=None", True),
+        (143, 99, "JobState=RUNNING Reason=None", True),
+        (75, 0, "JobState=COMPLETING Reason=TimeLimit", True),
+        (75, 0, "JobState=COMPLETING Reason=None", False),  # It has been cancelled.
+        (75, 100, "JobState=RUNNING Reason=None", False),
+        *((code, 0, "JobState=RUNNING Reason=None", False) for code in (0, 1, 2)),
+    ):
+        variables = dict(THEN=f"exit {code}", SLURM_RESTART_COUNT=str(restarts), STATE=state)
+        done = _slurm_file(engine, tmp_path, **variables)
         assert done.returncode == code
-        assert ("scontrol requeue 7" in done.stdout) == (code in (75, 143) and restarts < 100)
-        assert "-m jaxdec --config=a b" in done.stdout
+        assert ("scontrol requeue 7" in done.stdout) == is_requeued
+        assert "-m jaxdec train" in done.stdout
+    assert "#SBATCH --requeue\n" in (tmp_path / "job.sbatch").read_text()
+
+
+def test_a_notice_to_the_steps_of_an_mpi_job_reaches_mpirun(tmp_path):
+    done = _slurm_file(
+        "host",
+        tmp_path,
+        STATE="JobState=RUNNING",
+        NOTICE="until [ -e started ]; do sleep 0.1; done; exit 143",
+        THEN="trap 'echo saved; exit 75' USR1; touch started; while sleep 0.1; do :; done",
+    )
+    assert done.returncode == 75
+    assert done.stdout.endswith("saved\nscontrol requeue 7\n")
+
+
+def test_the_daemons_of_an_mpi_job_outlive_sigterm(tmp_path):
+    _stand_ins(tmp_path, prted='kill -TERM $$; echo "alive with $1"')
+    done = _slurm_file("host", tmp_path, THEN="IFS=' '; $PRTE_MCA_prte_launch_agent --flag")
+    assert done.stdout.endswith("alive with --flag\n")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("launcher", ["job file", "jaxdec launch"])
+@pytest.mark.parametrize(("killed", "code"), [("01", 1), ("", 0)])
+@pytest.mark.hosts
+def test_an_mpi_job_fails_if_its_processes_are_killed(launcher, killed, code, tmp_path):
+    (tmp_path / "hosts").write_text("localhost slots=2\n")
+    (tmp_path / "job.py").write_text(
+        "import os, sys\nprint(end='last words', file=sys.stderr, flush=True)\n"
+        f"if os.environ['OMPI_COMM_WORLD_RANK'] in {killed!r}: os.kill(os.getpid(), 9)"
+    )
+    run = "from jaxdec.tools.launch import local as x; exit(x.run_under_mpirun(%r, 2, None))"
+    command = {
+        "job file": (LAUNCH / "mpirun.sh", "hosts", "job.py"),
+        "jaxdec launch": ("python", "-c", run % ["python", "job.py"]),
+    }[launcher]
+    with Cluster(0, shared=[tmp_path]) as cluster:
+        output = cluster.head.run(*command, cwd=tmp_path, env={"PER_HOST": "2"}, code=code)
+    assert ("error: all processes were killed" in output) == bool(killed)
+    assert output.count("last words") == 2
+    assert "job file" not in output
+
+
+def test_mpirun_passes_on_settings_but_no_keys(tmp_path):
+    settings = "WANDB_MODE", "WANDB_BASE_URL", "FI_PROVIDER", "RCCL_DEBUG", "HSA_XNACK"
+    variables = dict.fromkeys((*settings, "WANDB_API_KEY", "HF_TOKEN"), "x")
+    passed = re.findall(r"-x (\S+)", _slurm_file("host", tmp_path, **variables).stdout)
+    assert variables.keys() & passed == set(settings)
+
+
+def test_a_jobset_keeps_wandb_offline_and_shows_no_key(monkeypatch):
+    monkeypatch.setenv("WANDB_MODE", "offline")
+    monkeypatch.setenv("WANDB_API_KEY", "made-up")
+    text = _job_file("jobset", "train")
+    job = yaml.safe_load(text)["spec"]["replicatedJobs"][0]["template"]["spec"]
+    (container,) = job["template"]["spec"]["containers"]
+    assert {"name": "WANDB_MODE", "value": "offline"} in container["env"]
+    assert "made-up" not in text
+    monkeypatch.setenv("WANDB_BASE_URL", "https://me:made-up@wandb.example")
+    done = runs.call("launch", "--print=jobset")
+    assert (done.returncode, "made-up" in done.stdout + done.stderr) == (2, False)
 
 
 def test_mpirun_says_where_process_0_is(tmp_path):
@@ -232,7 +317,8 @@ def test_mpirun_says_where_process_0_is(tmp_path):
     )
     flags = f"--with-ft ulfm --hostfile {tmp_path}/hosts --map-by ppr:1:node"
     assert done.stdout.startswith(f"big-1:9999 {flags} ")
-    assert done.stdout.endswith("-x JAX_COORDINATOR_ADDRESS python -m jaxdec --config=a\n")
+    assert done.stdout.endswith(" python -m jaxdec --config=a\n")
+    assert " -x JAX_COORDINATOR_ADDRESS " in done.stdout
     empty = subprocess.run(
         [LAUNCH / "mpirun.sh"], env=environment, capture_output=True, text=True, check=False
     )
@@ -244,8 +330,7 @@ def test_mpirun_says_where_process_0_is(tmp_path):
     ["a\r\n", "\r\nme@a slots=2\r\n", "  # me@c\n\ta\n", "a# first\n", "// c\na\n", "\ufeffa\n"],
 )
 def test_the_coordinator_is_the_first_host_of_any_host_file(start, tmp_path):
-    (tmp_path / "mpirun").write_text('#!/bin/sh\necho "$JAX_COORDINATOR_ADDRESS"; cat "$4"\n')
-    (tmp_path / "mpirun").chmod(0o755)
+    _stand_ins(tmp_path, mpirun=f'echo "$JAX_COORDINATOR_ADDRESS"; cat "$4"; {SUCCESS}')
     (tmp_path / "hosts").write_bytes(f"{start}b\n".encode())
     command = [LAUNCH / "mpirun.sh", tmp_path / "hosts", "train"]
     printed = subprocess.check_output(command, env={"PATH": f"{tmp_path}:{PATH}"})
@@ -265,12 +350,14 @@ def test_the_jobset_starts_as_many_pods_as_processes_where_they_look_for_the_fir
     assert pod["restartPolicy"] == "Never"
     (container,) = pod["containers"]
     (rule,) = job["podFailurePolicy"]["rules"]
-    codes = {"containerName": container["name"], "operator": "In", "values": [2]}
+    codes = {"containerName": container["name"], "operator": "In", "values": [2, 3]}
     assert rule == {"action": "FailJob", "onExitCodes": codes}
     (then,) = jobset["spec"]["failurePolicy"]["rules"]
+    assert re.fullmatch(r"[A-Za-z]\w*", then.pop("name"))  # JobSet's schema requires one.
     assert then == {"action": "FailJobSet", "onJobFailureReasons": ["PodFailurePolicy"]}
     variables = {each["name"]: each.get("value") for each in container["env"]}
     assert job["parallelism"] == job["completions"] == int(variables["JAXDEC_PROCESSES"])
+    assert variables["JAXDEC_DIVERGED_EXIT_CODE"] == "3"
     assert "--config.elastic=True" in container["args"]
     (address,) = [e["value"] for e in container["env"] if e["name"] == "JAX_COORDINATOR_ADDRESS"]
     name = jobset["metadata"]["name"]
@@ -280,7 +367,9 @@ def test_the_jobset_starts_as_many_pods_as_processes_where_they_look_for_the_fir
 
 
 @pytest.mark.parametrize("kind", job_files.FILES)
-def test_printed_job_files_are_those_of_the_repository(kind):
+def test_printed_job_files_are_those_of_the_repository(kind, monkeypatch):
+    for name in [name for name in os.environ if name.startswith("WANDB_")]:
+        monkeypatch.delenv(name)
     # mpirun.sh is a link to its template, whose fields are comments to the shell.
     expected = re.sub(r"(?m)^#\{\w+\}$", "", (LAUNCH / job_files.FILES[kind]).read_text())
     assert runs.call("launch", f"--print={kind}") == (0, expected, "")
@@ -301,8 +390,7 @@ def test_a_printed_jobset_has_the_size_and_the_program():
 
 @pytest.mark.parametrize(("kind", "starter"), [("slurm", "srun"), ("mpirun", "mpirun")])
 def test_a_printed_script_passes_on_the_program_as_typed(kind, starter, tmp_path):
-    (tmp_path / starter).write_text("#!/bin/sh\nprintf '%s\\n' \"$@\"\n")
-    (tmp_path / starter).chmod(0o755)
+    _stand_ins(tmp_path, **{starter: f"printf '%s\\n' \"$@\"; {SUCCESS}"})
     text = runs.call("launch", f"--print={kind}", "--processes=3", *PROGRAM).stdout
     assert ("#SBATCH --nodes=3\n" in text) == (kind == "slurm")
     command = ["bash", "-c", text, "job", *[os.devnull] * (kind == "mpirun")]
@@ -367,39 +455,25 @@ def test_a_jobset_trains_the_config_that_sized_it():
 
 
 def test_mpirun_starts_a_process_for_each_worker(tmp_path):
-    (tmp_path / "mpirun").write_text('#!/bin/sh\necho "$@"\n')
-    (tmp_path / "mpirun").chmod(0o755)
+    _stand_ins(tmp_path, mpirun=f'echo "$@"; {SUCCESS}')
     text = _job_file("mpirun", "--config=adpsgd_imagenet train")
     printed = subprocess.check_output(
-        ["bash", "-c", text, "job", os.devnull], env={"PATH": f"{tmp_path}:{PATH}"}
+        ["bash", "-c", text, "job", os.devnull], env={"PATH": f"{tmp_path}:{PATH}"}, text=True
     )
-    assert re.search(r"ppr:4:node .* -n 128 .* train --config=adpsgd_imagenet$", printed.decode())
+    assert re.search(r"(?s)ppr:4:node .* -n 128 .* train --config=adpsgd_imagenet$", printed)
 
 
-def _run_slurm_file(engine, folder, **variables):
-    """Returns what srun or mpirun is called with, after the binding that srun would inherit."""
-    fakes = dict.fromkeys(("srun", "mpirun"), 'echo "bind=$SLURM_CPU_BIND" "$@"')
-    for name, body in (fakes | {"scontrol": "echo a"}).items():
-        (folder / name).write_text(f"#!/bin/sh\n{body}\n")
-        (folder / name).chmod(0o755)
-    job = folder / "job.sbatch"
-    job.write_text(job_files.render_shaped("slurm", job_files.Shape(2, 4, 4, engine), ["train"]))
-    env = {"PATH": f"{folder}:{PATH}", "SLURM_NTASKS_PER_NODE": "4", "SLURM_NTASKS": "2"}
-    return subprocess.check_output(["bash", job], env=env | variables, text=True)
-
-
-@pytest.mark.slow
 def test_ucx_takes_the_place_of_fault_tolerance(tmp_path):
-    assert " --with-ft ulfm --hostfile " in _run_slurm_file("async", tmp_path, UCX="0")
-    command = _run_slurm_file("async", tmp_path, UCX="1", UCX_TLS="rc")
+    assert " --with-ft ulfm --hostfile " in _slurm_file("async", tmp_path, UCX="0").stdout
+    command = _slurm_file("async", tmp_path, UCX="1", UCX_TLS="rc").stdout
     assert command.startswith("bind=none --mca pml ucx --hostfile ")
     assert "ulfm" not in command
     assert " -x UCX_TLS " in command
 
 
 @pytest.mark.parametrize("engine", ["spmd", "peers"])
-def test_slurm_does_not_leave_the_binding_to_the_site(engine, tmp_path):
-    assert " --cpu-bind=none " in _run_slurm_file(engine, tmp_path, JAXDEC_HUB="hub")
+def test_slurm_leaves_neither_binding_nor_variables_to_the_site(engine, tmp_path):
+    assert " --cpu-bind=none --export=ALL " in _slurm_file(engine, tmp_path).stdout
 
 
 def test_python_need_not_see_the_host_file(tmp_path):
@@ -407,10 +481,8 @@ def test_python_need_not_see_the_host_file(tmp_path):
     hosts.write_text("a\nb\n")
     as_in_0_9 = [sys.executable, "-m", "jaxdec.tools.launch.hostfile", hosts]
     assert subprocess.check_output(as_in_0_9) == b"a\n"
-    fakes = {"mpirun": 'echo "$JAX_COORDINATOR_ADDRESS"', "blind": f'rm {hosts}; python "$@"'}
-    for name, body in fakes.items():
-        (tmp_path / name).write_text(f"#!/bin/sh\n{body}\n")
-        (tmp_path / name).chmod(0o755)
+    mpirun = f'echo "$JAX_COORDINATOR_ADDRESS"; {SUCCESS}'
+    _stand_ins(tmp_path, mpirun=mpirun, blind=f'rm {hosts}; python "$@"')
     env = {"PATH": f"{tmp_path}:{PATH}", "PYTHON": "blind"}
     assert subprocess.check_output([LAUNCH / "mpirun.sh", hosts, "train"], env=env) == b"a:9999\n"
 

@@ -212,7 +212,8 @@ def test_the_job_file_reads_all_forms_of_a_hostfile(text, expected, tmp_path):
     (tmp_path / "mpirun").chmod(0o755)
     variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "PYTHON": sys.executable}
     command = ["bash", JOB_FILE, tmp_path / "hosts", "train"]
-    assert subprocess.check_output(command, env=variables) == b"a:9999\n"
+    done = subprocess.run(command, env=variables, capture_output=True, check=False)
+    assert done.stdout == b"a:9999\n"
 
 
 def test_two_names_of_this_machine_are_one_host(tmp_path):

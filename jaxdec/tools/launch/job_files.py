@@ -4,6 +4,7 @@ Each has a template in this folder, with fields of the form #{name}.
 """
 
 import json
+import os
 import pathlib
 import re
 import shlex
@@ -16,6 +17,8 @@ from jaxdec.errors import ConfigError
 FILES = {"slurm": "slurm.sbatch", "jobset": "jobset.yaml", "mpirun": "mpirun.sh"}
 # An elastic run has one node per GPU, so it fits a JobSet of any size.
 _EXAMPLE = ("--config=quickstart", "--config.elastic=True", "--workdir=/runs/quickstart")
+# These say whether and where W&B uploads. Unlike the other jobs, a pod inherits no variables.
+_WANDB = ("WANDB_MODE", "WANDB_BASE_URL", "WANDB_ENTITY")
 
 
 class Shape(NamedTuple):
@@ -59,12 +62,24 @@ def render_shaped(kind: str, shape: Shape, program: Sequence[str]) -> str:
     return _filled(template, program, size=size, **shape._asdict())
 
 
+def _wandb_entries() -> str:
+    """Returns lines for a container's `env` with this process's settings for W&B."""
+    if "@" in os.environ.get("WANDB_BASE_URL", ""):
+        raise ConfigError(
+            "WANDB_BASE_URL holds a login, which the job file would show; unset it, and give it "
+            "to the pods as a Kubernetes Secret"
+        )
+    entries = [{"name": name, "value": os.environ[name]} for name in _WANDB if name in os.environ]
+    return "".join(f"\n{' ' * 20}- {json.dumps(entry)}" for entry in entries)
+
+
 def _filled(template: str, program: Sequence[str], **fields: object) -> str:
     is_script = bool(program) and program[0].endswith(".py")
     fields |= {
         "program": f'set -- {shlex.join(program)} "$@"' if program else "",
         "command": "[python]" if is_script else "[python, -m, jaxdec]",
         "arguments": json.dumps(list(program or _EXAMPLE), ensure_ascii=False),
+        "wandb": _wandb_entries() if template == FILES["jobset"] else "",
     }
     text = pathlib.Path(__file__).with_name(template).read_text()
     return re.sub(r"#\{(\w+)\}", lambda field: str(fields[field[1]]), text)

@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -14,12 +15,16 @@ from typing import IO
 
 from jaxdec import peers
 from jaxdec.distributed import launchers
-from jaxdec.errors import RETRY, ConfigError
+from jaxdec.errors import RETRY, ConfigError, print_error
 from jaxdec.peers import options
 
 # After a process fails, the others have this many seconds to report it and exit by themselves.
 PATIENCE = 4.0
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+# mpirun with ULFM takes a death by a signal for a success. So a shell around each process records a
+# real success in the file $0. It passes a death on, so that the other processes can survive it.
+_RECORD_SUCCESS = """trap : USR1 TERM; "$@"; code=$?
+if [ $code = 0 ]; then echo >>"$0"; elif [ $code -gt 128 ]; then kill -KILL $$; fi; exit $code"""
 
 
 class Launcher:
@@ -145,7 +150,7 @@ def run_peers(command: Sequence[str], processes: int, devices: int | None) -> in
 
 
 def run_under_mpirun(command: Sequence[str], processes: int, devices: int | None) -> int:
-    """Runs `command` as MPI processes on this machine, and returns mpirun's exit code.
+    """Runs `command` as MPI processes on this machine, and returns the job's exit code.
 
     Raises:
       ConfigError: Open MPI is not installed.
@@ -158,12 +163,26 @@ def run_under_mpirun(command: Sequence[str], processes: int, devices: int | None
     options = ["--with-ft", "ulfm", "--bind-to", "none", "--oversubscribe", "--tag-output"]
     if os.geteuid() == 0:  # As is usual in containers.
         options.append("--allow-run-as-root")
+    options += ["--host", f"localhost:{processes}", "-n", str(processes)]
+    with tempfile.NamedTemporaryFile() as successes:
+        recorded = ["sh", "-c", _RECORD_SUCCESS, successes.name, *command]
+        code = _run_mpirun([mpirun, *options, *recorded], _environment(processes, devices))
+        if code or successes.read():
+            return code
+    print_error(
+        "error: all processes were killed; run the same command to resume from the latest "
+        "checkpoint"
+    )
+    return 1
+
+
+def _run_mpirun(command: Sequence[str], environment: dict[str, str]) -> int:
     stopped = threading.Event()
     _on_stop_signals(stopped.set)  # First, so that mpirun is never left behind.
     child = subprocess.Popen(
-        [mpirun, *options, "--host", f"localhost:{processes}", "-n", str(processes), *command],
+        command,
         # Tagged output would print each frame of a progress bar on a new line.
-        env=_environment(processes, devices) | {"TTY_COMPATIBLE": "0"},
+        env=environment | {"TTY_COMPATIBLE": "0"},
         stdin=subprocess.DEVNULL,
         start_new_session=True,
     )
@@ -176,7 +195,7 @@ def run_under_mpirun(command: Sequence[str], processes: int, devices: int | None
     if stopped.is_set():
         stop()
     code = _exit_code(child.wait())
-    # Processes that were still starting die of the signal, which ULFM reports as success.
+    # Processes that were still starting die of the signal.
     return RETRY if stopped.is_set() and (code == 0 or code > 128) else code
 
 

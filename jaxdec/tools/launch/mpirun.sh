@@ -48,12 +48,13 @@ fi
 # PYTHON may be a script that prints lines of its own first, or a container without the file.
 first=$("$PYTHON" -m jaxdec.tools.launch.hostfile --text "$(cat "$hostfile")" | tail -n 1)
 export JAXDEC_JOB_FILE=${JAXDEC_JOB_FILE:-once}
-# A login by ssh has none of this shell's variables. Open MPI sends them unencrypted, so HF_TOKEN stays.
+# A login by ssh has none of this shell's variables. Open MPI sends them unencrypted, so keys stay here.
 settings=()
 for name in $(compgen -e); do
   case $name in
   JAX_COORDINATOR_ADDRESS | JAX_LOCAL_DEVICE_IDS) ;;
-  NCCL_* | UCX_* | XLA_* | JAX_* | TFDS_* | HF_HOME | HF_HUB_* | JAXDEC_SERVICE_PORT | JAXDEC_JOB_FILE | \
+  NCCL_* | RCCL_* | UCX_* | FI_* | HSA_* | XLA_* | JAX_* | TFDS_* | HF_HOME | HF_HUB_* | \
+    WANDB_MODE | WANDB_BASE_URL | WANDB_ENTITY | JAXDEC_SERVICE_PORT | JAXDEC_JOB_FILE | \
     CUDA_VISIBLE_DEVICES | CUDA_DEVICE_ORDER | HIP_VISIBLE_DEVICES | ROCR_VISIBLE_DEVICES)
     settings+=(-x "$name")
     ;;
@@ -64,17 +65,18 @@ export JAX_COORDINATOR_ADDRESS="$first:${PORT:-9999}"
 JAXDEC_JOB_TOKEN=$(od -An -N16 -tx1 /dev/urandom | tr -d ' \n')
 export JAXDEC_JOB_TOKEN
 
-if [ "$JAXDEC_JOB_FILE" = once ]; then
-  set -- "$PYTHON" "$@"
-else
-  # Under MIN_HOSTS, each process's exit code is reported, to show which host has failed. mpirun
-  # sees only deaths by a signal, because it would answer any other failure by killing the rest.
-  # shellcheck disable=SC2016
-  set -- sh -c 'trap : USR1; "$@"; code=$?
+# A shell around each process reports its exit code, because mpirun with ULFM takes a death by a
+# signal for a success. That death is passed on, so that the other processes can survive it.
+# shellcheck disable=SC2016
+report='trap : USR1 TERM; "$@"; code=$?
 echo "jaxdec tells the job file {\"process\": $OMPI_COMM_WORLD_RANK, \"exit\": $code}" >&2
-if [ "$code" -gt 128 ]; then kill -KILL $$; fi' sh "$PYTHON" "$@"
+if [ "$code" -gt 128 ]; then kill -KILL $$; fi'
+if [ "$JAXDEC_JOB_FILE" = once ]; then
+  report+="; exit \$code"
+else # Under MIN_HOSTS, mpirun must not answer a failure by killing the other processes.
   hosts=
 fi
+set -- sh -c "$report" sh "$PYTHON" "$@"
 
 # After a network outage, mpirun waits for the unreachable hosts for about 15 minutes. The processes
 # therefore announce their exit code on stderr, and this function records it.
@@ -89,6 +91,12 @@ copy_errors() {
     elif [[ $line =~ jaxdec\ exits\ with\ ([0-9]+)\;\ mpirun ]]; then
       echo "${BASH_REMATCH[1]}" >>"$verdict"
       continue
+    elif [[ $line =~ (.*)jaxdec\ tells\ the\ job\ file.*\"exit\":\ ([0-9]+) ]]; then
+      if [ "${BASH_REMATCH[2]}" = 0 ]; then : >"$scratch/finished"; fi
+      if [ "$JAXDEC_JOB_FILE" = once ]; then # Only the process's own unfinished line is shown.
+        line=${BASH_REMATCH[1]}
+        if [[ $line =~ (^|\<stderr\>:\ ?)$ ]]; then continue; fi
+      fi
     elif [[ $line == *"has lost communication with a remote daemon"* ]]; then
       echo 75 >>"$verdict"
     fi
@@ -141,7 +149,12 @@ code=$?
 for child in $children $latest; do kill -KILL -- "-$child" 2>/dev/null; done
 echo "$end" >&3
 while kill -0 "$copier" 2>/dev/null; do wait "$copier"; done
-if [ -s "$verdict" ] && ! ((stopped && code == 75)); then read -r code <"$verdict"; fi
-# Processes that were still starting die of the signal, which mpirun with ULFM reports as success.
+if [ -s "$verdict" ] && ! ((stopped && code == 75)); then
+  read -r code <"$verdict"
+elif ((code == 0 && !stopped)) && [ "$JAXDEC_JOB_FILE" = once ] && [ ! -e "$scratch/finished" ]; then
+  echo "error: all processes were killed; run the same command to resume from the latest checkpoint" >&2
+  code=1
+fi
+# Processes that were still starting die of the signal.
 if ((stopped && (code == 0 || code > 128))); then code=75; fi
 exit "$code"

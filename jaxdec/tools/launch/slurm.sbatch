@@ -30,11 +30,14 @@ JAXDEC_JOB_TOKEN=$(od -An -N16 -tx1 /dev/urandom | tr -d ' \n')
 export JAXDEC_JOB_TOKEN
 
 # When a task fails, the others name it and exit by themselves.
-# Without --cpu-bind, some sites bind a task to one core.
-srun --kill-on-bad-exit=0 --cpu-bind=none --label "${PYTHON:-python}" "$@"
+# Some sites would bind a task to one core, or drop variables such as WANDB_MODE.
+srun --kill-on-bad-exit=0 --cpu-bind=none --export=ALL --label "${PYTHON:-python}" "$@"
 code=$?
 # 75: preempted, or a task was late. 143: SIGTERM arrived while Python was still starting.
 if ((code == 75 || code == 143)) && ((${SLURM_RESTART_COUNT:-0} < ${MAX_RESTARTS:-100})); then
-  scontrol requeue "$SLURM_JOB_ID"
+  # A requeue would also revive a job that has been cancelled.
+  case $(scontrol show job "$SLURM_JOB_ID") in
+  *JobState=RUNNING* | *Reason=TimeLimit*) scontrol requeue "$SLURM_JOB_ID" ;;
+  esac
 fi
 exit "$code"

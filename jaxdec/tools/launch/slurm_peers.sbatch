@@ -32,13 +32,16 @@ export JAXDEC_JOB_TOKEN
 # Each task is a peer. Its index gives it a folder of its own in the workdir.
 : "${JAXDEC_HUB:?export the invitation that jaxdec hub has written}"
 export JAXDEC_MIN_PEERS=${JAXDEC_MIN_PEERS:-$SLURM_NTASKS}
-# Without --cpu-bind, some sites bind a task to one core.
+# Some sites would bind a task to one core, or drop variables such as WANDB_MODE.
 # shellcheck disable=SC2016
-srun --kill-on-bad-exit=0 --cpu-bind=none --label sh -c 'JAXDEC_PROCESS=$SLURM_PROCID exec "$@"' sh \
-  "${PYTHON:-python}" "$@"
+srun --kill-on-bad-exit=0 --cpu-bind=none --export=ALL --label \
+  sh -c 'JAXDEC_PROCESS=$SLURM_PROCID exec "$@"' sh "${PYTHON:-python}" "$@"
 code=$?
 # 75: preempted, or a task was late. 143: SIGTERM arrived while Python was still starting.
 if ((code == 75 || code == 143)) && ((${SLURM_RESTART_COUNT:-0} < ${MAX_RESTARTS:-100})); then
-  scontrol requeue "$SLURM_JOB_ID"
+  # A requeue would also revive a job that has been cancelled.
+  case $(scontrol show job "$SLURM_JOB_ID") in
+  *JobState=RUNNING* | *Reason=TimeLimit*) scontrol requeue "$SLURM_JOB_ID" ;;
+  esac
 fi
 exit "$code"
