@@ -1,33 +1,24 @@
-"""If a dependency drops a private name, only the feature that needs it is affected."""
+"""The private names that jaxdec uses exist, and the core also works in a JAX that lacks them."""
 
-import asyncio
 import functools
-import importlib.util
 import inspect
+import pkgutil
 import sys
 
 import jax
 import jax.numpy as jnp
-import nats.aio.client
-import nats.aio.transport
 import numpy as np
 import optax
-import orbax.checkpoint as ocp
 import pytest
-from grain._src.python.dataset.transformations import process_prefetch
 from jax import lax
 from jax._src.cudnn import fused_attention_stablehlo
 from jax._src.interpreters import mlir, pxla
 from jax.interpreters import batching
 
 import jaxdec
-from jaxdec.distributed import watchdog
 from jaxdec.engines import schedules
-from jaxdec.errors import ConfigError
 from jaxdec.gossip import stack_inspection
 from jaxdec.models import attention
-from jaxdec.peers.nats_session import NatsSession
-from jaxdec.training.checkpointing import manager, stored_arrays, streaming
 from jaxdec.xla import cudnn, internals, node_vmap, passes
 from tests.support.bytecode import renamed
 
@@ -97,19 +88,6 @@ def rename(request):
     return renaming
 
 
-def without_compiler_file(patch):
-    find = importlib.util.find_spec
-    patch.setattr(
-        importlib.util, "find_spec", lambda x, *y: None if x == "jax._src.compiler" else find(x, *y)
-    )
-
-
-def with_other_layout(patch):
-    """Makes Orbax write zarr 3."""
-    kind = ocp.PyTreeCheckpointHandler
-    patch.setattr(kind, "__init__", functools.partialmethod(kind.__init__, use_zarr3=True))
-
-
 FORWARD = fused_attention_stablehlo._dot_product_attention_fwd_p_wrapper
 CUDNN = {
     "cuDNN's primitive": without_cudnn(
@@ -120,32 +98,15 @@ CUDNN = {
         lambda x: x.delitem(batching.fancy_primitive_batchers, FORWARD)
     ),
 }
-GRAIN = {
-    "Grain's dataset": lambda x: x.delattr(process_prefetch, "ProcessPrefetchIterDataset"),
-    **{
-        name: functools.partial(
-            hide, kind=process_prefetch.ProcessPrefetchDatasetIterator, name=name
-        )
-        for name in ("_prefetch_process", "_prefetch_should_stop")
-    },
-}
-NATS = {
-    "_connect_to_server": lambda x: x.delattr(nats.aio.client.Client, "_connect_to_server"),
-    "_transport": lambda x: hide(x, nats.aio.client.Client, "_transport"),
-    "WebSocketTransport": lambda x: x.delattr(nats.aio.transport, "WebSocketTransport"),
-}
 CONSTANTS = {
     "_lowering": lambda x: hide(x, jax.stages.Lowered, "_lowering"),
     "const_args": lambda x: hide(x, pxla.MeshComputation, "const_args"),
 }
-REMOVALS = CUDNN | GRAIN | NATS | CONSTANTS
+REMOVALS = CUDNN | CONSTANTS
 REMOVALS |= {
     "_cache_size": lambda x: x.delattr(type(jax.jit(abs)), "_cache_size"),
     "MultiSteps' state": without_variable(optax.MultiSteps.update, "state"),
     "cond's pred": without_variable(lax.cond, "pred"),
-    "the compiler's file": without_compiler_file,
-    "Orbax's hook": lambda x: x.delattr(ocp.CheckpointManager, "_wait_for_checkpointers"),
-    "Orbax's layout": with_other_layout,
 }
 
 
@@ -215,32 +176,10 @@ def test_nodes_warn_and_train(lacks, monkeypatch):
     assert w.tolist() == [14, 14]
 
 
-def test_a_large_peer_warns_if_orbax_copies_its_whole_state(monkeypatch):
-    streaming.handler()
-    monkeypatch.delattr(ocp.type_handlers.NumpyHandler, "_open_and_write")
-    with pytest.warns(RuntimeWarning, match="as much host memory as the state"):
-        streaming.handler()
-
-
-def test_separate_disks_warn_if_orbax_hides_its_count_of_saves(monkeypatch):
-    manager.align_operations()
-    monkeypatch.delattr("orbax.checkpoint._src.futures.synchronization.OperationIdGenerator")
-    with pytest.warns(RuntimeWarning, match="a later save to a shared disk may hang"):
-        manager.align_operations()
-
-
 def test_local_steps_need_no_variable_of_optax(monkeypatch):
     expected = fit(local_steps=2)
     REMOVALS["MultiSteps' state"](monkeypatch)
     assert fit(local_steps=2) == expected
-
-
-def test_the_watchdog_warns_and_takes_no_compilation_for_a_hang(monkeypatch):
-    without_compiler_file(monkeypatch)
-    with pytest.warns(RuntimeWarning, match="a collective that hangs does not end the job"):
-        main = watchdog.MainThread()
-    monkeypatch.setattr(watchdog.time, "clock_gettime", lambda _: 0.0)  # As if it were blocked.
-    assert main.waits() == main.waits() == 0
 
 
 def test_schedules_follow_the_run_whatever_their_states_are_called(monkeypatch, rename):
@@ -255,63 +194,14 @@ def test_schedules_follow_the_run_whatever_their_states_are_called(monkeypatch, 
     assert update == (1 + 0.5) * 0.5 * 0.5
 
 
-@pytest.mark.slow
-def test_a_run_resumes_from_a_checkpoint_in_another_layout(tmp_path, monkeypatch):
-    with_other_layout(monkeypatch)
-    with pytest.warns(RuntimeWarning, match="is read into memory"):
-        fit(workdir=tmp_path / "a", steps=STEPS // 2)
-    with pytest.warns(RuntimeWarning, match="is read into memory"):
-        assert_trains(workdir=tmp_path / "b", restore=str(tmp_path / "a"))
-
-
-def test_arrays_in_another_layout_have_their_rows_and_mean(tmp_path, monkeypatch):
-    with_other_layout(monkeypatch)
-    x = DATA.reshape(4, 2)
-    folders = [tmp_path / "0", tmp_path / "1"]
-    with ocp.StandardCheckpointer() as checkpointer:
-        for folder, row in zip(folders, x, strict=False):
-            checkpointer.save(folder, {"x": row[None]})
-        checkpointer.save(tmp_path / "all", {"x": x})
-    for paths, rows in (folders, x[:2]), ([tmp_path / "all"], x):
-        with pytest.warns(RuntimeWarning, match="is read into memory"):
-            stored = stored_arrays.open_tree(paths)["x"]
-        np.testing.assert_array_equal(stored.row(1), rows[1])
-        np.testing.assert_array_equal(stored.mean(), rows.mean(0))
-
-
-class Examples:
-    def __len__(self):
-        return len(DATA)
-
-    def __getitem__(self, i):
-        return DATA[i]
-
-
-@pytest.mark.parametrize("name", GRAIN)
-def test_data_is_read_without_worker_processes(name, monkeypatch):
-    GRAIN[name](monkeypatch)
-    with pytest.warns(UserWarning, match="without worker processes, because grain .* lacks"):
-        assert_trains(train=Examples(), data={"workers": 1})
-
-
-@pytest.mark.parametrize("name", NATS)
-def test_a_proxy_is_refused_instead_of_bypassed(name, monkeypatch):
-    NATS[name](monkeypatch)
-    monkeypatch.setattr("urllib.request.getproxies", lambda: {"https": "127.0.0.1:1"})
-    monkeypatch.setattr("urllib.request.proxy_bypass", lambda _: False)
-
-    async def connect():
-        session = NatsSession(is_bulk=False)
-        try:
-            await session.connect("wss://127.0.0.1:1", invitation=None)
-        finally:
-            await session.close()
-
-    with pytest.raises(ConfigError, match=f"lacks {name}, so HTTPS_PROXY cannot be used"):
-        asyncio.run(connect())
-
-
-def test_without_gloos_factory_the_collectives_keep_their_address(monkeypatch):
-    monkeypatch.delattr("jaxlib._jax.make_gloo_tcp_collectives")
-    with pytest.warns(RuntimeWarning, match="listen at the hostname's address"):
-        internals.bind_cpu_collectives(None, "127.0.0.1")
+@pytest.mark.parametrize(
+    "name",
+    [
+        "orbax.checkpoint:CheckpointManager._wait_for_checkpointers",
+        "orbax.checkpoint:type_handlers.NumpyHandler._open_and_write",
+        "nats.aio.client:Client._connect_to_server",
+        "jax._src.compiler:compile_or_get_cached",  # The watchdog looks for this file.
+    ],
+)
+def test_a_name_exists_whose_loss_would_raise_no_error(name):
+    assert callable(pkgutil.resolve_name(name))

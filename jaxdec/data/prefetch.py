@@ -208,8 +208,6 @@ def _processes(plan: Plan, budget: Budget, piece_bytes: int) -> int:
             f"{count} need {needed / 1e6:,.0f} MB in {_SHARED_MEMORY}; enlarge it (in Docker, with "
             "--shm-size), or lower data.workers"
         )
-    elif count and not workers.is_supported():
-        obstacle = errors.unsupported("grain", "the known process iterator", "none can start")
     else:
         return count
     errors.warn(f"the data is read without worker processes, because {obstacle}")

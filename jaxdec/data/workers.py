@@ -116,15 +116,6 @@ class Workers:
         self._slots.shm.unlink()
 
 
-def is_supported() -> bool:
-    """Returns whether the installed Grain has the private names that `Workers` uses."""
-    try:
-        iterator = _in_process(grain.MapDataset.range(1))
-    except (ImportError, AttributeError, TypeError):
-        return False
-    return all(hasattr(iterator, name) for name in ("_prefetch_process", "_prefetch_should_stop"))
-
-
 def _in_process(dataset: Any) -> Any:
     """Returns an iterator that reads a dataset in a new process, which has not started yet."""
     from grain._src.python.dataset.transformations import process_prefetch

@@ -1,7 +1,6 @@
 """Detects from another thread that the main thread is blocked, or that SIGTERM has arrived."""
 
 import contextlib
-import importlib.util
 import math
 import os
 import signal
@@ -57,11 +56,6 @@ class MainThread:
         self._thread = threading.main_thread().ident or 0
         clock = getattr(time, "pthread_getcpuclockid", None)  # Not available on macOS.
         self._clock = None if clock is None else clock(self._thread)
-        if importlib.util.find_spec("jax._src.compiler") is None:
-            self._clock = None  # A long compilation would be taken for a hang.
-            consequence = "a collective that hangs does not end the job"
-            message = errors.unsupported("jax", OWN_WORK[0], consequence)
-            errors.warn(message, RuntimeWarning)
         self._progress: object = None
         self._since = time.monotonic()
         self._signals: socket.socket | None = None

@@ -15,7 +15,7 @@ from nats.aio.client import Client
 from nats.aio.msg import Msg
 from nats.js import api, errors
 
-from jaxdec.errors import ConfigError, HostsError, unsupported
+from jaxdec.errors import ConfigError, HostsError
 from jaxdec.peers import certificates
 from jaxdec.peers.invitation import Invitation
 from jaxdec.peers.session import Contents, Handler, HubFullError, Message, Stream
@@ -69,17 +69,6 @@ def _proxy_for(url: urllib.parse.ParseResult) -> str | None:
     return proxy if "://" in proxy else f"http://{proxy}"
 
 
-async def _check_hooks() -> None:
-    """Raises ConfigError if the library lacks a private name that `_Client` needs for a proxy."""
-    try:
-        await transports.WebSocketTransport()._client.close()
-        for name in "_connect_to_server", "_transport", "_transport_encrypted":
-            getattr(Client(), name)
-    except AttributeError as error:
-        message = unsupported("nats-py", str(error.name), "HTTPS_PROXY cannot be used")
-        raise ConfigError(message) from None
-
-
 class _Client(Client):
     """Opens websockets through `HTTPS_PROXY`, for which the client library has no option."""
 
@@ -115,8 +104,6 @@ class NatsSession:
 
     async def connect(self, url: str, invitation: Invitation) -> None:
         """Connects to one of the invitation's addresses."""
-        if _proxy_for(urllib.parse.urlparse(url)) is not None:
-            await _check_hooks()
 
         async def on_error(error: Exception) -> None:
             self.last_error = error

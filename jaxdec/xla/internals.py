@@ -1,4 +1,4 @@
-"""Wraps the JAX APIs that have no stability guarantee, so that an upgrade affects one file."""
+"""Wraps unstable JAX APIs in small functions. Other modules also depend on JAX's internals."""
 
 import functools
 import hashlib
@@ -111,13 +111,8 @@ def cudnn_attention() -> list[tuple[core.Primitive, Callable[..., Any]]]:
 
 def bind_cpu_collectives(client: Any, address: str) -> None:
     """Makes Gloo listen at `address` instead of the hostname's, once JAX's backends start."""
-    try:
-        from jax._src.xla_bridge import make_cpu_client
-        from jaxlib._jax import make_gloo_tcp_collectives
-    except ImportError:
-        consequence = "CPU collectives listen at the hostname's address"
-        errors.warn(errors.unsupported("jax", "Gloo's factories", consequence), RuntimeWarning)
-        return
+    from jax._src.xla_bridge import make_cpu_client
+    from jaxlib._jax import make_gloo_tcp_collectives
 
     def make() -> Any:
         return make_cpu_client(make_gloo_tcp_collectives(client, hostname=address))

@@ -119,7 +119,7 @@ def describe(_):
     return psutil.Process().num_threads()
 
 hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-workers.is_supported()
+workers.grain.MapDataset  # Importing Grain opens files.
 resource.setrlimit(resource.RLIMIT_NOFILE, (psutil.Process().num_fds() + 12, hard))
 running = workers.Workers(describe, count=2, processes=2, size=0)
 print(*running)

@@ -179,7 +179,6 @@ class Checkpoints:
             logging.set_verbosity(verbosity)
 
     def _prepare_writing(self, clean: bool) -> ocp.CheckpointManagerOptions:
-        manager.Manager.check_hook()
         logging.get_absl_logger().addFilter(_is_worth_logging)
         saved = stored.stacked_steps(self.workdir)
         self._preserve([step for step in saved if stored.is_milestone(self.workdir, step)])

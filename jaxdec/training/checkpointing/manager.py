@@ -7,6 +7,7 @@ from typing import Any
 
 import jax
 import orbax.checkpoint as ocp
+from orbax.checkpoint._src.futures.synchronization import OperationIdGenerator
 
 from jaxdec import errors
 from jaxdec.distributed import hosts
@@ -49,14 +50,7 @@ def align_operations() -> None:
 
     Orbax's processes find each other by that count, so their next common save would hang.
     """
-    try:
-        from orbax.checkpoint._src.futures.synchronization import OperationIdGenerator
-
-        advance = OperationIdGenerator.next_operation_id
-    except (ImportError, AttributeError):
-        name, consequence = "OperationIdGenerator", "a later save to a shared disk may hang"
-        errors.warn(errors.unsupported("orbax-checkpoint", name, consequence), RuntimeWarning)
-        return
+    advance = OperationIdGenerator.next_operation_id
     own = advance()
     for _ in range(own, hosts.on_process_0(lambda: own, errors.CheckpointError)):
         advance()
@@ -74,22 +68,7 @@ class Manager(ocp.CheckpointManager):
 
     def __init__(self, *args: Any, **kwargs: Any):
         super().__init__(*args, **kwargs)
-        if deleter := getattr(self, "_checkpoint_deleter", None):
-            self._checkpoint_deleter = _Deleter(deleter, self.directory)
-        else:
-            name, consequence = "its known deleter", "a failed deletion will end the run"
-            errors.warn(errors.unsupported("orbax-checkpoint", name, consequence), RuntimeWarning)
-
-    @staticmethod
-    def check_hook() -> None:
-        """Warns in a multi-process run if Orbax lacks the private method that is overridden."""
-        if not hasattr(ocp.CheckpointManager, "_wait_for_checkpointers") and (
-            jax.process_count() > 1
-        ):
-            name = "CheckpointManager._wait_for_checkpointers"
-            consequence = "a failed checkpoint write will hang all processes for twenty minutes"
-            message = errors.unsupported("orbax-checkpoint", name, consequence)
-            errors.warn(message, RuntimeWarning)
+        self._checkpoint_deleter: Any = _Deleter(self._checkpoint_deleter, self.directory)
 
     def _wait_for_checkpointers(self) -> None:
         try:

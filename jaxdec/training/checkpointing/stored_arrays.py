@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 from etils import epy
 
-from jaxdec import errors, nodes, storage
+from jaxdec import nodes, storage
 from jaxdec._typing import PyTree
 from jaxdec.migration import unmerged
 from jaxdec.models.adapters.base import is_key
@@ -41,7 +41,6 @@ class StoredArray:
       shape: The shape of the whole array.
       dtype: The stored dtype.
       weights: The weight of each node in the mean over nodes, or None for equal weights.
-      restored: The values of each folder, if they could only be read whole.
       is_shared: Whether the disk holds one row, which stands for all nodes.
     """
 
@@ -50,7 +49,6 @@ class StoredArray:
     shape: tuple[int, ...]
     dtype: np.dtype
     weights: np.ndarray | None = None
-    restored: Mapping[storage.Path, np.ndarray] | None = None
     is_shared: bool = False
 
     def read(self, index: Index = ()) -> np.ndarray:
@@ -100,8 +98,6 @@ class StoredArray:
     def _with_store(self, folder: storage.Path, use: Callable[[Any], Any]) -> Any:
         if 0 in self.shape:
             return use(ts.array(np.zeros(self.shape, self.dtype)))
-        if self.restored is not None:
-            return use(ts.array(self.restored[folder]))
         spec = {
             "driver": "zarr",
             "kvstore": kvstore_spec(folder) | {"path": self.name},
@@ -137,39 +133,7 @@ def open_tree(folders: Sequence[storage.Path]) -> PyTree:
         return StoredArray(folders, x.name, shape, np.dtype(x.dtype))
 
     tree = jax.tree.map(stored, metadata.tree)
-    if not retried(f"reading {first}", lambda: _has_known_layout(first, tree)):
-        tree = _restored_whole(folders, tree)
     return empty_arrays.unpadded(tree, functools.partial(StoredArray, folders, "empty"))
-
-
-def _has_known_layout(folder: storage.Path, tree: PyTree) -> bool:
-    """Returns whether the arrays that Orbax has found in a folder are where `StoredArray` reads."""
-    store = ts.KvStore.open(kvstore_spec(folder)).result()
-    return all(f"{x.name}/.zarray" in store for x in jax.tree.leaves(tree)[:1])
-
-
-def _restored_whole(folders: Sequence[storage.Path], tree: PyTree) -> PyTree:
-    """Gives each `StoredArray` of `tree` the values that Orbax's own reader returns."""
-    errors.warn(
-        errors.unsupported(
-            "orbax-checkpoint", "the known file layout", f"all of {folders[0]} is read into memory"
-        ),
-        RuntimeWarning,
-    )
-    as_numpy = jax.tree.map(lambda _: ocp.RestoreArgs(restore_type=np.ndarray), tree)
-
-    def restore(folder: storage.Path) -> PyTree:
-        path = storage.strict(folder)
-        alone = {jax.process_index()}
-        options = ocp.options.MultiprocessingOptions(primary_host=None, active_processes=alone)
-        handler = ocp.PyTreeCheckpointHandler(multiprocessing_options=options)
-        arguments = ocp.args.PyTreeRestore(restore_args=as_numpy)
-        return retried(f"reading {folder}", lambda: handler.restore(path, args=arguments))
-
-    def with_values(x: StoredArray, *values: np.ndarray) -> StoredArray:
-        return dataclasses.replace(x, restored=dict(zip(folders, values, strict=True)))
-
-    return jax.tree.map(with_values, tree, *map(restore, folders))
 
 
 def place(read: Callable[[Index], np.ndarray], like: Any) -> Any:

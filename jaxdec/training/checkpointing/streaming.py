@@ -9,7 +9,6 @@ import jax
 import numpy as np
 import orbax.checkpoint as ocp
 
-from jaxdec import errors
 from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import is_key
 from jaxdec.training.placement import uncached_to_host
@@ -57,12 +56,6 @@ class _InTurn(ocp.type_handlers.NumpyHandler):
 
 def handler(**options: Any) -> ocp.PyTreeCheckpointHandler:
     """Returns the handler for `arguments`."""
-    if not hasattr(ocp.type_handlers.NumpyHandler, "_open_and_write"):
-        consequence = "a checkpoint takes as much host memory as the state"
-        message = errors.unsupported(
-            "orbax-checkpoint", "NumpyHandler._open_and_write", consequence
-        )
-        errors.warn(message, RuntimeWarning)
     registry = ocp.type_handlers.create_type_handler_registry(
         (Unread, _InTurn()), (jax.Array, ocp.type_handlers.get_type_handler(jax.Array))
     )
