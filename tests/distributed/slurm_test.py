@@ -180,8 +180,12 @@ def _start_training(cluster, folder, engine, hosts=2):
 
 @pytest.mark.weekly(reason="launch_test.py gives the job file this notice with a stand-in for srun")
 @pytest.mark.release
-@pytest.mark.parametrize(("engine", "hosts"), [("host", 2), ("async", 2), ("host", 1)])
-def test_preempted_mpi_workers_save_and_are_requeued(engine, hosts, cluster, tmp_path):
+@pytest.mark.parametrize(
+    ("engine", "hosts", "partition"),
+    [("host", 1, "all"), *((x, 2, y) for x in ("host", "async") for y in ("all", "sudden"))],
+)
+def test_preempted_mpi_workers_save_and_are_requeued(engine, hosts, partition, cluster, tmp_path):
+    cluster.environment["SBATCH_PARTITION"] = partition
     number, _ = _start_training(cluster, tmp_path, engine, hosts)
     _submit(cluster, tmp_path, "sbatch --partition=urgent --nodes=4 --exclusive --wrap=true")
     output = _finish(cluster, tmp_path, number)

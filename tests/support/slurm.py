@@ -22,10 +22,12 @@ SchedulerParameters=sched_interval=1,batch_sched_delay=0
 SlurmdParameters=config_overrides
 GresTypes=gpu
 NodeName=host[0-{last}] CPUs=4 Gres=gpu:4
-# A job in the second partition preempts the others, which get a notice and ten minutes.
+# An urgent job preempts the others. In the default partition, they get a notice and ten minutes.
 PreemptType=preempt/partition_prio
 PreemptMode=CANCEL
+KillWait=600
 PartitionName=all Nodes=ALL Default=YES GraceTime=600
+PartitionName=sudden Nodes=ALL PreemptMode=REQUEUE
 PartitionName=urgent Nodes=ALL PriorityTier=2
 """
 

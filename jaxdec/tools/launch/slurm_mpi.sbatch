@@ -25,38 +25,39 @@ export JAXDEC_NOTICE_SECONDS
 #{program}
 # mpirun starts its daemons with srun, which some sites would bind to one core.
 export SLURM_CPU_BIND=none
-# Slurm announces a preemption by SIGTERM to the job's steps, and not to this script. The daemons
-# would answer by killing their processes, so they block it. mpirun splits their command at spaces.
+# mpirun and its daemons would answer Slurm's SIGTERM by killing their processes, so they block it.
 shield='import os, signal, sys; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])'
 shield+='; os.execvp(sys.argv[1], sys.argv[1:])'
-export PRTE_MCA_prte_launch_agent="python3 -c ${shield// /$'\t'} prted"
-# An idle step hears the announcement instead. It ends when its input is closed.
+export PRTE_MCA_prte_launch_agent="python3 -c ${shield// /$'\t'} prted" # It is split at spaces.
+# The notice of a preemption goes only to the job's steps, so an idle one passes it to this script.
+# That step ends when its input is closed.
 exec 3> >(
   srun --job-name=notice --overlap --nodelist="$SLURMD_NODENAME" --nodes=1 --ntasks=1 \
     --ntasks-per-node=1 cat
   if (($? == 143)); then kill -TERM $$; fi
 )
 listener=$!
-# This engine needs mpirun. Its job script turns SIGTERM into a checkpoint.
+# This engine needs mpirun. Its job script turns SIGUSR1 into a checkpoint.
 script=$("${PYTHON:-python}" -m jaxdec launch --print=mpirun) || exit
 hosts=$(mktemp)
 trap 'rm -f "$hosts"' EXIT
 scontrol show hostnames >"$hosts"
-MIN_HOSTS='' PER_HOST=$SLURM_NTASKS_PER_NODE bash -c "$script" mpirun.sh "$hosts" "$@" 3>&- &
+MIN_HOSTS='' PER_HOST=$SLURM_NTASKS_PER_NODE \
+  python3 -c "$shield" bash -c "$script" mpirun.sh "$hosts" "$@" 3>&- &
 job=$!
 while kill -0 "$job"; do
   sleep 0.2
   if ((pending)); then
     pending=0
-    kill -TERM "$job"
+    kill -USR1 "$job"
   fi
 done 2>/dev/null
 wait "$job"
 code=$?
 exec 3>&-
 wait "$listener" 2>/dev/null
-# 75: preempted, or a task was late. 143: SIGTERM arrived while Python was still starting.
-if ((code == 75 || code == 143)) && ((${SLURM_RESTART_COUNT:-0} < ${MAX_RESTARTS:-100})); then
+# 75: preempted, or a task was late. 138 or 143: the signal arrived while the job was still starting.
+if ((code == 75 || code == 138 || code == 143)) && ((${SLURM_RESTART_COUNT:-0} < ${MAX_RESTARTS:-100})); then
   # A requeue would also revive a job that has been cancelled.
   case $(scontrol show job "$SLURM_JOB_ID") in
   *JobState=RUNNING* | *Reason=TimeLimit*) scontrol requeue "$SLURM_JOB_ID" ;;
