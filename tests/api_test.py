@@ -2,6 +2,7 @@
 
 import builtins
 import doctest
+import importlib
 import inspect
 import pkgutil
 import re
@@ -38,6 +39,15 @@ def test_every_export_and_algorithm_is_listed():
     exports = [getattr(jaxdec, name) for name in jaxdec.__all__]
     exports += [getattr(jaxdec.algorithms, name) for name in jaxdec.algorithms.NAMES]
     assert [each for each in exports if callable(each) and each not in DOCUMENTED] == []
+
+
+def test_every_public_module_is_imported_by_its_name():
+    text = (ROOT / "docs" / "api.md").read_text().partition("its modules")[2].partition(".\n")[0]
+    names = re.findall(r"`([\w.]+)`", text.partition(". ")[0])
+    assert "wire" in names
+    for name in names:
+        module = importlib.import_module(f"jaxdec.{name}")
+        assert all(hasattr(module, each) for each in module.__all__)
 
 
 def test_the_manual_uses_only_public_names():

@@ -23,7 +23,7 @@ from jaxdec.tools.config_flags import split
 from jaxdec.training import epochs
 from jaxdec.xla import cache, platforms
 
-CONFIG = config_flags.DEFINE_config_file("config", None, "A config file or a recipe name.")
+CONFIG = config_flags.DEFINE_config_file("config", None, "A config file, recipe or workdir.")
 WORKDIR = flags.DEFINE_string("workdir", None, "Folder for the run's outputs.")
 COORDINATOR = flags.DEFINE_string("coordinator", None, "HOST:PORT of process 0.")
 PROCESSES = flags.DEFINE_integer("processes", None, "Number of processes of the run.")
@@ -78,9 +78,7 @@ def parse(
         name, given, others = split(argv)
         rest = flags.FLAGS(others)
         if name:
-            module, path, variant = config_file.load(name, "config_config")
-            get_config = functools.partial(module.get_config, *variant)
-            flags.FLAGS.config, _ = config_file.make(get_config, path, {}, given)
+            flags.FLAGS.config = config_file.read(name, given)
         elif given:
             required = [CONFIG, *required]
     except flags.UnrecognizedFlagError as error:

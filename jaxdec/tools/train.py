@@ -1,8 +1,8 @@
 """Train from a config: jaxdec train --config=configs/NAME.py --workdir=DIR [--config.FIELD=VALUE].
 
---config takes a file or the name of a built-in config (a recipe). --workdir takes a folder or a
-gs:// URL for the outputs. Give each run its own workdir. To resume a run, repeat its command. To
-evaluate its newest checkpoint, add --config.mode=evaluate.
+--config takes a file, the name of a built-in config (a recipe), or a workdir with its saved values.
+--workdir takes a folder or a gs:// URL for the outputs. Give each run its own workdir. To resume a
+run, repeat its command. To evaluate its newest checkpoint, add --config.mode=evaluate.
 
 Several processes find each other under jaxdec launch, Slurm, Open MPI, Kubernetes and on Cloud TPU
 pods. To start them by hand, pass --coordinator=HOST:PORT --processes=N --process=I. Behind a

@@ -114,7 +114,7 @@ def test_a_restored_run_is_interrupted_and_resumes_to_the_bit(method, tmp_path):
         (dict(engine="async", topology=FAILING), "'async' ignores topology.drop_probability=0.3"),
         (dict(checkpoint_minutes=5, clock={}), "'dpsgd' ignores checkpoint_minutes=5"),
         (dict(algorithm="allreduce", topology=FAILING), "all-reduce ignores topology.drop_prob"),
-        (dict(topology=FAILING | OWN_GRAPH), "own graph ignores topology.drop_probability"),
+        (dict(topology=OWN_GRAPH | {"seed": 1}), "own graph ignores topology.seed"),
         (dict(optimizer="relay_sgd", topology=LAZY_TREE), "relay_sgd ignores topology.lazy"),
         (dict(local_steps=3, algorithm={"order": "atc"}), "local steps ignores algorithm.order"),
         (dict(optimizer=lambda _: optax.sgd(0.1), algorithm={"order": "atc"}), "own algorithm ig"),

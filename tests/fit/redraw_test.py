@@ -80,6 +80,14 @@ def test_seed_and_period_apply_to_the_failures_on_any_graph():
     assert drawn.messages(0) > 0
 
 
+def test_the_links_of_a_graph_object_fail_like_those_of_a_named_graph():
+    given = {"graph": nx.cycle_graph(8), "drop_probability": 0.3}
+    named, own = (resolve(config_of(graph, steps=16)).topology for graph in (FAILING, given))
+    for step in range(16):
+        np.testing.assert_allclose(own.matrix(step), named.matrix(step))
+    assert not np.array_equal(own.matrix(0), own.matrix(1))
+
+
 @pytest.mark.parametrize(
     "graph",
     [

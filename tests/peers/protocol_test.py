@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import json
 import os
+import pathlib
 import socket
 import subprocess
 
@@ -245,6 +246,20 @@ def test_a_store_of_format_1_opens(hub):
     step, (model,) = toy.finish()
     assert (step, [entry.step for entry in toy.entries]) == (20, [10, 20])
     np.testing.assert_allclose(model, 1 - 0.99**20)
+
+
+@pytest.mark.in_ci
+def test_an_invitation_of_format_1_logs_in(hub):
+    """The sample's hub was discarded. This one gets its password, but has its own key and port."""
+    path = pathlib.Path(__file__).parent / "store_1" / "invitation"
+    old, file = invitation.read(str(path), ""), hub.folder / "hub.json"
+    assert (old.line(), old.urls) == (path.read_text().strip(), ("tls://127.0.0.1:14222",))
+    hub.kill()
+    settings = json.loads(file.read_text()) | {"members": {old.member: old.password}}
+    file.write_text(json.dumps(settings))
+    hub.start()
+    moved = dataclasses.replace(old, urls=hub.urls(), certificate=settings["certificate"])
+    assert Toy(Options(hub=moved.line())).finish()[0] == 20
 
 
 def test_a_nats_cluster_serves_as_the_hub(hub, tmp_path, monkeypatch):

@@ -17,10 +17,12 @@ from absl.testing import flagsaver
 from flax import nnx
 
 from jaxdec import cli
+from tests import ROOT
 
 # The timeout for subprocesses, in seconds. It is long because the machine may be busy.
 HANGS = 300
 
+SAMPLE_MODEL = ROOT / "tests" / "workdirs" / "finetune_0_3" / "model"
 TIMES = ("steps_per_second", "examples_per_second", "tokens_per_second", "mfu", "data_wait")
 
 
@@ -39,8 +41,9 @@ def call(*words: str) -> Done:
     out, err = io.StringIO(), io.StringIO()
     with (
         flagsaver.flagsaver(),
-        mock.patch.object(sys, "argv", ["jaxdec", *words]),
+        mock.patch.object(sys, "argv", ["jaxdec", *map(str, words)]),
         mock.patch.object(sys, "path", [*sys.path]),
+        mock.patch("jaxdec.training.tasks.own_imports.is_command"),
         contextlib.redirect_stdout(out),
         contextlib.redirect_stderr(err),
     ):
@@ -49,6 +52,12 @@ def call(*words: str) -> Done:
         except SystemExit as ended:
             code = ended.code
     return Done(code or 0, out.getvalue(), err.getvalue())
+
+
+def point_at_pretrained(workdir, folder=None):
+    """Completes a sample's pretrained.json, which has FOLDER in place of an absolute path."""
+    if (path := workdir / "pretrained.json").exists():
+        path.write_text(path.read_text().replace("FOLDER", str(folder or SAMPLE_MODEL.parent)))
 
 
 def drawing():

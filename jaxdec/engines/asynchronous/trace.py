@@ -20,6 +20,7 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec.engines.asynchronous.replica import Events
 from jaxdec.engines.node import Model
+from jaxdec.migration import runs as migration
 from jaxdec.models.adapters.base import is_key
 from jaxdec.storage import as_checkpoint_error
 from jaxdec.training.configuration import serialization
@@ -70,7 +71,7 @@ class Trace:
       events: The events of each worker.
       marks: The hashes of the workers' models at each checkpoint, in order.
       lost: The workers that died or stopped responding. Their last events are unknown.
-      machine: Where the segment was recorded. None for the traces of earlier jaxdec versions.
+      machine: Where the segment was recorded. None if that is unknown.
       rotates: Whether the workers took turns on all parts of the data.
       sets_schedules: Whether the schedules of an optax transform followed `asynchronous.schedule`.
     """
@@ -168,13 +169,13 @@ def _load_piece(path: str | os.PathLike[str]) -> tuple[Trace, int]:
     """Returns the content of one file, and the number of pieces before it."""
     try:
         with storage.path(path, "TRACE").open("rb") as file, np.load(file) as arrays:
-            head = json.loads(str(arrays["head"]))
+            head = migration.trace_head(json.loads(str(arrays["head"])))
             events = [
                 Events(*(arrays[f"{name}_{worker}"].tolist() for name in _COLUMNS))
                 for worker in range(len(head["taken"]))
             ]
             marks = [Mark(*mark) for mark in head["marks"]]
-            machine = Machine(*head["machine"]) if head.get("machine") else None
+            machine = Machine(*head["machine"]) if head["machine"] else None
             piece = Trace(
                 head["config"],
                 head["start"],
@@ -183,10 +184,10 @@ def _load_piece(path: str | os.PathLike[str]) -> tuple[Trace, int]:
                 marks,
                 head["lost"],
                 machine,
-                head.get("rotates", False),
-                head.get("sets_schedules", False),
+                head["rotates"],
+                head["sets_schedules"],
             )
-            return piece, head.get("earlier", 0)
+            return piece, head["earlier"]
     except Exception as error:  # zipfile and NumPy raise many different types.
         reason = " ".join(str(error).split())
         raise ValueError(
@@ -201,7 +202,7 @@ def config_of(trace: Trace) -> ConfigDict:
     Raises:
       ValueError: A newer version of jaxdec wrote the trace.
     """
-    return ConfigDict(serialization.read(trace.config))
+    return serialization.to_config(trace.config)
 
 
 def digest(model: Model) -> str:

@@ -29,7 +29,7 @@ def resolved(config: ConfigDict) -> ConfigDict:
     if preset is not None:
         check_choice("clock.preset", preset, clock.PRESETS)
         config.update_from_flattened_dict(clock.PRESETS[preset])
-    if config.topology.get("redraw") == "step":
+    if config.topology.redraw == "step":
         raise ConfigError(
             "the virtual clock does not support config.topology.redraw='step'; use 'run', with a "
             "long topology.period"
@@ -99,7 +99,7 @@ def check_clock(config: ConfigDict) -> None:
         ("topology.mean_every", config.topology.mean_every),
         ("algorithm.delayed", config.algorithm.get("delayed") or None),
         ("wire_dtype", None if has_format else config.wire_dtype),
-        ("gossip_momentum", None if fields.method == "dpsgd" else config.get("gossip_momentum")),
+        ("gossip_momentum", None if fields.method == "dpsgd" else config.gossip_momentum),
     ):
         if value is not None:
             raise ConfigError(

@@ -134,7 +134,7 @@ def _origin(session: RunContext) -> TrainState:
             with Checkpoints(folder) as copy:
                 copy.save(int(state.step), state, [])
         return state
-    if folder is not None and folder.exists():  # Versions up to 0.4.0 kept no copy.
+    if folder is not None and folder.exists():
         saved = stored.latest(folder, str(folder))
         saved.verify()
         return restore.resumed_state(run, saved.restore, saved.step, saved.nodes, lambda note: None)

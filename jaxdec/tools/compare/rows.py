@@ -1,6 +1,6 @@
 """Reads and writes results.jsonl, which has the final metrics of each run of a sweep.
 
-A row has the run's "key", "overrides" and "workdir". Earlier versions wrote no workdirs. A row that
+A row has the run's "key", "overrides" and "workdir". The workdir may be missing. A row that
 may not be the result of the latest command also has "outdated", which gives the reason.
 """
 

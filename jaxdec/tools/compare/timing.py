@@ -54,8 +54,8 @@ def predict(
         )
     if unknown := [name for name, run in runs.items() if "batch_size" not in run.config]:
         raise ConfigError(
-            f"x='seconds' needs the workdir of {unknown[0]!r}, which an earlier jaxdec did not "
-            "write; use x='steps', or repeat the sweep in another folder"
+            f"x='seconds' needs the workdir of {unknown[0]!r}, but its sweep has only a row; "
+            "use x='steps', or repeat the sweep in another folder"
         )
     network = Network(Link(rate("link", str(link))))
     sizes = {name: run.config.batch_size / run.config.nodes for name, run in runs.items()}

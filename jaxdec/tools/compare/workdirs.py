@@ -102,7 +102,7 @@ def _variants(folder: storage.Path) -> dict[str, list[Outcome]]:
     index = _read_json(folder / INDEX) or sweep_index(list(rows.read(folder).values()))
     if any("row" in entry for entries in index.values() for entry in entries):
         warn(
-            f"{folder} has rows of an earlier jaxdec, which have no curves and may be wrong; "
+            f"{folder} has rows without workdirs, which have no curves and may be wrong; "
             "repeat its command `jaxdec sweep` to see which"
         )
     variants: dict[str, list[Outcome]] = {}

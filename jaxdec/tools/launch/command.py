@@ -101,8 +101,9 @@ def _job_file(
 
 def _names_a_config(flags: Sequence[str]) -> bool:
     """Returns whether flags name a config that is here. It may exist only where the job runs."""
+    name = config_flags.split(flags).name
     try:
-        return bool((name := config_flags.split(flags).name) and recipes.find(name))
+        return bool(name and (recipes.is_workdir(name) or recipes.find(name)))
     except ValueError:
         return False
 

@@ -12,20 +12,19 @@ from jaxdec.tools.runtime.options import Load, load_of, options
 from jaxdec.tools.runtime.profile import Model, Profile
 from jaxdec.training.run import Run
 
-Results = dict[str, Any]  # What `jaxdec audit --json` writes. Before 0.5, it had fewer keys.
+Results = dict[str, Any]  # What `jaxdec audit --json` writes.
 
 
 def _least_hidden(results: Results) -> dict[str, Any]:
-    sending = [phase for phase in results["phases"] if phase.get("gossip_bytes")]
+    sending = [phase for phase in results["phases"] if phase["gossip_bytes"]]
     return min(sending or results["phases"], key=lambda phase: phase["flops_in_flight_share"])
 
 
 def hidden(results: Results) -> float:
     """Returns the share of the computation that gossip overlaps, in the worst round."""
-    if not results.get("gossips", True):
+    if not results["gossips"]:
         return 1.0
-    phase = _least_hidden(results)
-    return min(1.0, phase.get("compute_in_flight_share", phase["flops_in_flight_share"]))
+    return min(1.0, _least_hidden(results)["compute_in_flight_share"])
 
 
 def compute_seconds(results: Results) -> float:
@@ -36,11 +35,8 @@ def compute_seconds(results: Results) -> float:
 def scheduled(load: Load, results: Results) -> Load:
     """Returns `load` with the times at which the compiler sends what depends on the gradient."""
     own = _least_hidden(results)
-    summed = results.get("allreduce") or own
-    return load._replace(
-        sent_at=tuple(own.get("sent_at", load.sent_at)),
-        summed_at=tuple(summed.get("sent_at", load.summed_at)),
-    )
+    summed = results["allreduce"] or own
+    return load._replace(sent_at=tuple(own["sent_at"]), summed_at=tuple(summed["sent_at"]))
 
 
 def profile_of(target: Target, nodes: int, model: Model) -> Profile:

@@ -58,10 +58,10 @@ def pinned(config: ConfigDict, folder: storage.Path | None) -> ConfigDict:
     """
     if "model" not in config or "task" not in config:  # Validation reports that.
         return config
-    name, revision = config.model.get("pretrained"), config.model.get("revision")
+    name, revision = config.model.pretrained, config.model.revision
     if name is None:
         return config
-    base = config.model.get("base")
+    base = config.model.base
     restored = (
         config.restore and workdir.split_path(storage.path(config.restore, "config.restore"))[0]
     )

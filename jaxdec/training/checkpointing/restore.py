@@ -1,7 +1,7 @@
 """Resumes a run or starts it from another run's checkpoint, possibly with another node count."""
 
 import dataclasses
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any
 
 from ml_collections import ConfigDict
@@ -61,10 +61,10 @@ def _locate(
             f"config.restore={folder} is at step {saved.step} already; set config.steps above that "
             "step to train further"
         )
-    # Up to version 0.4.0, only the config has the ranges that were named.
+    # The config has the saved run's own ranges, and the position has those that it inherited.
     named = ranges.parse(workdir.read_config(folder, str(folder))["skip_batches"])
     named += ranges.parse((saved.log().get("data") or {}).get("named"))
-    new = (each for each in ranges.parse(config.get("skip_batches")) if each not in named)
+    new = (each for each in ranges.parse(config.skip_batches) if each not in named)
     if (skip := min(new, default=None)) and skip[0] < saved.step:
         raise ConfigError(
             f"config.skip_batches={skip} begins before step {saved.step}, where config.restore "
@@ -155,14 +155,14 @@ def resumed_state(
     step: int,
     nodes: int,
     note: Callable[[str], None],
-    names: Collection[str] | None = None,
+    like: TrainState | None = None,
 ) -> TrainState:
     """Reads the run's own checkpoint of `step`, which has `nodes` nodes, and logs how.
 
-    `names` lists its arrays, in case an earlier version saved it.
+    `like` is the state without the arrays that the checkpoint lacks, if it lacks any.
     """
     sources, _ = source_nodes(nodes, run.settings.nodes, run.settings.restore_rule)
-    converting = conversion.for_resume(run, nodes, names)
+    converting = conversion.for_resume(run, nodes, like)
     state = converting.state(read, step, sources)
     note("; ".join([describe_resume(run.settings, step, nodes), *converting.notes]))
     return state

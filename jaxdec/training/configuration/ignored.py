@@ -58,7 +58,7 @@ def _unread_by_method(settings: Settings) -> Iterator[tuple[str, list[str], str]
         if random_graphs.has_failures(config):
             unread -= {"drop_probability", "redraw", "seed", "period"}
         names = [f"topology.{name}" for name in sorted(unread)]
-        yield "your own graph", names, "for failing links, set drop_probability and redraw or seed"
+        yield "your own graph", names, "remove it, or for failing links set drop_probability"
     elif config.topology.drop_probability is None and not random_graphs.is_random(config):
         names = [] if topology.takes(settings.topology_name, "redraw") else ["topology.redraw"]
         yield settings.topology_name, names, "it is not random, so remove it"

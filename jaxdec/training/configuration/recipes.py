@@ -27,6 +27,16 @@ def files() -> dict[str, pathlib.Path]:
     }
 
 
+def is_workdir(config: str) -> bool:
+    """Returns whether the value of `--config` is a workdir. A recipe of the same name comes first.
+
+    >>> is_workdir("gs://bucket/run"), is_workdir("quickstart")
+    (True, False)
+    """
+    has_run = os.path.isfile(os.path.join(os.path.expanduser(config), "config.json"))
+    return "://" in config or (has_run and config.partition(":")[0] not in files())
+
+
 def find(config: str) -> str:
     """Resolves the value of `--config` to a file path, keeping any `:argument` suffix.
 
@@ -56,7 +66,7 @@ def find(config: str) -> str:
     if name not in found:
         meant = [f"{name}.py"] if pathlib.Path(f"{name}.py").is_file() else []
         raise ValueError(
-            f"--config={name} is neither a file nor a recipe; "
+            f"--config={name} is no file, recipe or workdir; "
             f"{errors.suggestion(name, [*meant, *found])}"
         )
     _check_variant(config, found[name])

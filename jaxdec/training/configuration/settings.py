@@ -398,7 +398,7 @@ def resolve(
         topology_name=config.topology.name,
         outer=resolve_outer(config),
         disable_passes=disable_passes,
-        skip_batches=ranges.parse(config.get("skip_batches")),
+        skip_batches=ranges.parse(config.skip_batches),
     )
     settings = Settings(**fields)
     if is_redrawn and settings.algorithm.gossips:
@@ -423,7 +423,7 @@ def _gossip_momentum(config: ConfigDict, topology: Topology) -> float | None:
 
     Unlike None, 0 keeps the structure of the state, so that the next resize can turn it on again.
     """
-    if not (beta := config.get("gossip_momentum")):
+    if not (beta := config.gossip_momentum):
         return None
     may_drop = config.elastic and not config.allow_unstable
     return 0.0 if may_drop and momentum.harms(topology, beta) else beta

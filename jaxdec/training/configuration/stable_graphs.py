@@ -28,7 +28,7 @@ def for_elastic_run(config: ConfigDict, fields: Fields) -> tuple[Fields, str | N
     """
     name = fields["name"]
     has_any_size = name in topologies.NAMES and not topologies.file_field(name)
-    if not (config.get("elastic") and has_any_size and config.nodes > 1):
+    if not (config.elastic and has_any_size and config.nodes > 1):
         return fields, None
     given = {field: x for field, x in fields.items() if x is not None and field != "name"}
     shared = {field: given.pop(field) for field in _OF_ANY_GRAPH if field in given}

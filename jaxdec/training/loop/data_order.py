@@ -50,7 +50,7 @@ class Position(NamedTuple):
 
     @classmethod
     def from_json(cls, fields: dict[str, Any], step: int, config: dict[str, Any]) -> "Position":
-        """Reads the position of a checkpoint. Its run's config has what early versions omitted."""
+        """Reads the position of a checkpoint. What `fields` omits follows from its run's config."""
         position = cls(**{"batch_size": config["batch_size"]} | fields)
         position = position._replace(
             rows=tuple(position.rows),

@@ -306,9 +306,7 @@ class RunLog:
           **speed: Other figures of that time, such as "data_wait".
         """
         metrics: dict[str, Any] = {}
-        # Steps from a checkpoint of version 0.1.0 have no weights.
-        is_weighted = all(WEIGHTS in entry for entry in window)
-        batch_weights: Any = [entry[WEIGHTS] for entry in window] if is_weighted else 1
+        batch_weights: Any = [entry[WEIGHTS] for entry in window]
         counts: Any = 1
         if any(failed := list(map(failed_nodes, window))):
             nodes = range(len(window[0]["train/loss_nodes"]))

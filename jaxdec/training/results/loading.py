@@ -22,7 +22,7 @@ from jaxdec.training.checkpointing import array_names, base_model, best, frozen,
 from jaxdec.training.checkpointing.frozen_files import has_frozen, read_frozen
 from jaxdec.training.checkpointing.stored import StoredState
 from jaxdec.training.checkpointing.stored_arrays import mean_of
-from jaxdec.training.checkpointing.workdir import read_config, split_path
+from jaxdec.training.checkpointing.workdir import saved_config, split_path
 from jaxdec.training.placement import Placement
 from jaxdec.training.results import model_files, optimizer_states
 from jaxdec.training.results.arrays import metrics_until, model_arrays
@@ -65,7 +65,7 @@ def load(workdir: storage.PathLike, model: Any = None) -> Result:
       0.999
     """
     folder, step = split_path(storage.path(workdir, "workdir"))
-    config = ConfigDict(read_config(folder, f"workdir={folder}"))
+    config = saved_config(folder, f"workdir={folder}")
     saved, run = stored.latest(folder, step=step), None
     saved.verify(models_only=True)
     reference = base_model.read(folder)

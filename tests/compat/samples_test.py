@@ -1,0 +1,57 @@
+"""Every sample workdir loads, reports and exports, and none of that changes it."""
+
+import json
+import pathlib
+import shutil
+
+import jax
+import numpy as np
+import pytest
+import safetensors.numpy
+
+import jaxdec
+from jaxdec.tools import export
+from tests import ROOT
+from tests.support import runs
+
+TESTS = ROOT / "tests"
+# For each workdir, what `load_arrays` of version 0.10.0 returned: the step, the number of
+# parameters, and their sum with the weights cos(0), cos(1) and so on. That version could not read
+# brackets_0_10, whose values brackets_test.py checks.
+RECORDED = json.loads((TESTS / "compat" / "parameters.json").read_text())
+
+
+def test_no_sample_is_left_out():
+    folders = [x.parent for x in TESTS.rglob("config.json")]
+    saved = [x for x in folders if (x / "checkpoints").is_dir() or (x / "nodes").is_dir()]
+    assert {x.relative_to(TESTS).as_posix() for x in saved} == RECORDED.keys()
+
+
+def _contents(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", RECORDED)
+def test_a_sample_loads_reports_and_exports(name, tmp_path, monkeypatch):
+    sample = pathlib.Path(*pathlib.Path(name).parts[:2])
+    shutil.copytree(TESTS / sample, tmp_path / sample)
+    runs.point_at_pretrained(folder := tmp_path / name)
+    monkeypatch.chdir(tmp_path / sample)
+    monkeypatch.setenv("TFDS_DATA_DIR", "data")
+    before = _contents(folder)
+
+    arrays = jaxdec.load_arrays(folder)
+    params = np.concatenate([np.ravel(x).astype(float) for x in jax.tree.leaves(arrays.params)])
+    found = arrays.step, params.size, params @ np.cos(np.arange(params.size))
+    assert found == pytest.approx(RECORDED[name], rel=1e-6, abs=1e-6)
+
+    report = runs.call("compare", folder)
+    assert (report.returncode, report.stderr) == (0, "")
+    assert f" {arrays.config['algorithm']['name']}" in report.stdout or "loss" in report.stdout
+
+    out = tmp_path / "model.safetensors"
+    assert export.export(folder, out, trust_code=True) == arrays.step
+    exported = [np.ravel(x).astype("f") for x in safetensors.numpy.load_file(out).values()]
+    assert np.isin(params.astype("f"), np.concatenate(exported)).all()
+    assert _contents(folder) == before
