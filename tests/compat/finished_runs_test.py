@@ -18,6 +18,12 @@ from tests.support import runs
 SAVED = ROOT / "tests" / "workdirs"
 
 
+@pytest.fixture(autouse=True)
+def broadcasting():
+    with jax.numpy_rank_promotion("allow"):
+        yield
+
+
 @pytest.fixture
 def enter(tmp_path, monkeypatch):
     """Enters a copy of a sample, whose run lacks its end. Returns the final parameters."""

@@ -72,5 +72,6 @@ def test_a_saved_run_registers_its_name_again():
     config = jaxdec.default_config()
     config.topology.name = "from_file"
     config.task.source = "from jaxdec import topology as t; t.register('from_file', t.star)"
+    task.trust_code(config)
     task.repeat_registrations(config)
     assert factories.make_topology(config) == topology.star(config.nodes)

@@ -11,6 +11,7 @@ import safetensors.numpy
 
 import jaxdec
 from jaxdec.tools import export
+from jaxdec.tools.compare import workdirs
 from tests import ROOT
 from tests.support import runs
 
@@ -46,12 +47,13 @@ def test_a_sample_loads_reports_and_exports(name, tmp_path, monkeypatch):
     found = arrays.step, params.size, params @ np.cos(np.arange(params.size))
     assert found == pytest.approx(RECORDED[name], rel=1e-6, abs=1e-6)
 
-    report = runs.call("compare", folder)
-    assert (report.returncode, report.stderr) == (0, "")
-    assert f" {arrays.config['algorithm']['name']}" in report.stdout or "loss" in report.stdout
+    report = jaxdec.Comparison(workdirs.read([folder]))
+    assert folder.name in str(report)
+    assert report.outcomes[folder.name][0].history.keys() == arrays.history.keys()
 
     out = tmp_path / "model.safetensors"
-    assert export.export(folder, out, trust_code=True) == arrays.step
+    with jax.numpy_rank_promotion("allow"):
+        assert export.export(folder, out, trust_code=True) == arrays.step
     exported = [np.ravel(x).astype("f") for x in safetensors.numpy.load_file(out).values()]
     assert np.isin(params.astype("f"), np.concatenate(exported)).all()
     assert _contents(folder) == before

@@ -141,7 +141,7 @@ def test_a_config_matches_its_file_with_its_task_and_refuses_a_changed_file(file
     assert result.labels == tuple(SITES)
     np.testing.assert_allclose(result.history["train/loss_nodes"][1], VALUES**2 / 2)
     nx.write_edgelist(nx.cycle_graph(SITES), file)
-    with pytest.raises(ConfigError, match=r"files have changed .config.topology.file"):
+    with pytest.raises(ConfigError, match=r"other input files .config.topology.file"):
         trainer.train_and_evaluate(config, tmp_path / "run")
 
 

@@ -259,7 +259,7 @@ def test_an_invitation_of_format_1_logs_in(hub):
     file.write_text(json.dumps(settings))
     hub.start()
     moved = dataclasses.replace(old, urls=hub.urls(), certificate=settings["certificate"])
-    assert Toy(Options(hub=moved.line())).finish()[0] == 20
+    assert Toy(Options(hub=moved.line())).finish()[0] == PLAN.steps
 
 
 def test_a_nats_cluster_serves_as_the_hub(hub, tmp_path, monkeypatch):

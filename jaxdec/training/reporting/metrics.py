@@ -306,7 +306,8 @@ class RunLog:
           **speed: Other figures of that time, such as "data_wait".
         """
         metrics: dict[str, Any] = {}
-        batch_weights: Any = [entry[WEIGHTS] for entry in window]
+        is_weighted = all(WEIGHTS in entry for entry in window)
+        batch_weights: Any = [entry[WEIGHTS] for entry in window] if is_weighted else 1
         counts: Any = 1
         if any(failed := list(map(failed_nodes, window))):
             nodes = range(len(window[0]["train/loss_nodes"]))
