@@ -92,7 +92,7 @@ def program_digests(run: Run) -> dict[str, Any]:
 
 
 def synthetic_batch(run: Run) -> dict[str, Any]:
-    """Like `describe_batch` for one device's microbatch, but uses only its shapes and dtypes.
+    """Returns the shape of each array in one device's microbatch, and values to fill it with.
 
     Floats are between 0 and 1, and other values are 0 or 1, which nearly every loss accepts.
     """
@@ -107,19 +107,26 @@ def synthetic_batch(run: Run) -> dict[str, Any]:
     }
 
 
-def describe_batch(batch: PyTree, rows: dict[str, int]) -> dict[str, Any]:
-    """Returns the shape and quantiles of each array in a batch, for generating synthetic batches.
+def scaled_like(described: dict[str, Any], examples: PyTree) -> dict[str, Any]:
+    """Returns a `synthetic_batch` whose values have about the range of real examples.
 
-    `rows` maps each array's name to a batch size, which replaces the first dimension in the
-    returned shape.
+    The result is saved, so it has none of their values. Of each array, it tells only the power of
+    two below its largest magnitude, and whether floats may be negative.
+
+    >>> scaled_like({"": {"quantiles": [0, 1]}}, np.array([3, 5, 7]))
+    {'': {'quantiles': [0, 1, 2, 3, 4]}}
     """
 
-    def describe(x: np.ndarray, rows: int) -> dict[str, Any]:
-        ordered = np.sort(np.nan_to_num(x.real.astype(float)), axis=None) if x.size else np.zeros(1)
-        chosen = np.linspace(0, len(ordered) - 1, _QUANTILES).astype(int)
-        return {"shape": [rows, *x.shape[1:]], "quantiles": ordered[chosen].tolist()}
+    def values(x: np.ndarray) -> list[float]:
+        is_float = jnp.issubdtype(x.dtype, jnp.inexact)
+        x = np.nan_to_num(x.real.astype(float), posinf=0, neginf=0)
+        largest = np.max(np.abs(x) if is_float else x, initial=0)
+        bound = 2.0 ** math.floor(math.log2(largest)) if largest else 0.0
+        if is_float:
+            return (bound * np.linspace(-0.9 if np.any(x < 0) else 0.1, 0.9, _QUANTILES)).tolist()
+        return sorted({int(each) for each in np.linspace(0, bound, _QUANTILES)})
 
-    return {name: describe(x, rows[name]) for name, x in columns(batch).items()}
+    return {k: described[k] | {"quantiles": values(x)} for k, x in columns(examples).items()}
 
 
 def probe_loss(
@@ -134,8 +141,8 @@ def probe_loss(
     Args:
       objective: The model and its loss.
       like: A batch that provides the structure and dtypes.
-      described: The shape and quantiles of each array in a batch, from `describe_batch`. A
-        synthetic batch is sampled from them.
+      described: The shape and quantiles of each array in a batch, from `synthetic_batch`. The
+        inputs are sampled from them.
       shards: The number of local devices over which to shard the weights, or the placement
         of a sharded run. All processes of its mesh must then make the same call.
       own_frozen: Whether to use the model's frozen parameters, instead of synthetic ones that need

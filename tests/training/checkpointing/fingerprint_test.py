@@ -53,6 +53,23 @@ def finished(tmp_path_factory):
     return folder, fit(folder).model["w"]
 
 
+def test_a_fingerprint_holds_no_values_of_examples_but_notices_a_rare_class(tmp_path):
+    rng = np.random.default_rng(0)
+    private = {"id": rng.integers(10**8, 10**9, 64, np.int32), "y": np.float32(DATA["y"] + 10)}
+    fields = {"train": DATA | private | {"class": np.arange(64) % 10}, "steps": 1}
+
+    def weighted(weight):
+        return lambda p, b: squared(p, b) * jnp.where(b["class"] > 3, weight, 1).mean()
+
+    fit(tmp_path, loss=weighted(1), **fields)
+    saved = json.loads((tmp_path / fingerprint.FILE).read_text())
+    numbers = [x for x in jax.tree.leaves(saved) if not isinstance(x, str)]
+    for column in private.values():
+        assert not np.isin(column.astype(float), numbers).any()
+    with pytest.raises(ConfigError, match="changed: loss"):
+        fit(tmp_path, loss=weighted(2), **fields)
+
+
 CHANGES = {
     "rate": ({"optimizer": adamw(0.0101)}, "optimizer"),
     "late schedule": ({"optimizer": adamw(drop=190)}, "optimizer"),
