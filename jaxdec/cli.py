@@ -3,7 +3,6 @@
 import ast
 import contextlib
 import importlib.util
-import os
 import pkgutil
 import sys
 from typing import NamedTuple
@@ -11,6 +10,7 @@ from typing import NamedTuple
 import jaxdec
 from jaxdec import errors
 from jaxdec.distributed import signals
+from jaxdec.training.tasks import own_imports
 from jaxdec.xla import platforms
 
 
@@ -46,9 +46,7 @@ COMMANDS = {
     "replay": Command("jaxdec.tools.replay", "start", "replay an asynchronous run from its trace"),
     "data": Command("jaxdec.tools.data", "main", "list and prepare datasets"),
     "preview": Command("jaxdec.tools.preview", "start", "show what fine-tuning will learn"),
-    "export": Command(
-        "jaxdec.tools.export", "main", "write a run's mean model as a Flax checkpoint"
-    ),
+    "export": Command("jaxdec.tools.export", "main", "write a run's mean model for other programs"),
 }
 
 
@@ -69,8 +67,7 @@ def main() -> int | None:
         return 2
     command = COMMANDS[name]
     platforms.choose()
-    if not sys.flags.safe_path and os.getcwd() not in sys.path[:1]:
-        sys.path.insert(0, os.getcwd())  # as python -m does, for modules that a config imports
+    own_imports.is_command = True
     if command.function == "start" and {"--help", "--help=all", "-h"} & set(words):
         from jaxdec.tools import usage
 

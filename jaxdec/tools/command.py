@@ -21,6 +21,7 @@ from jaxdec.errors import EXIT_CODES, RETRY, ConfigError, exit_code, exit_now, p
 from jaxdec.tools import config_file, usage
 from jaxdec.tools.config_flags import split
 from jaxdec.training import epochs
+from jaxdec.training.tasks import task
 from jaxdec.xla import cache, platforms
 
 CONFIG = config_flags.DEFINE_config_file("config", None, "A config file, recipe or workdir.")
@@ -75,10 +76,13 @@ def parse(
         usage.show(doc, "--help=all" in argv)
         sys.exit(0)
     try:
-        name, given, others = split(argv)
+        name, given, others, trusts_code = split(argv)
         rest = flags.FLAGS(others)
         if name:
             flags.FLAGS.config = config_file.read(name, given)
+            if trusts_code:
+                task.trust_code(CONFIG.value)
+            task.repeat_registrations(CONFIG.value)
         elif given:
             required = [CONFIG, *required]
     except flags.UnrecognizedFlagError as error:

@@ -1,4 +1,4 @@
-"""Finds --config and --config.FIELD in a command line. This module does not import JAX."""
+"""Finds --config, --config.FIELD and --trust_code in a command line, without importing JAX."""
 
 import collections
 import re
@@ -10,6 +10,7 @@ from absl import flags
 from jaxdec.errors import ConfigError
 
 Given = Sequence[tuple[str, str | None]]  # Fields and their texts. A boolean may have no text.
+TRUST_CODE = "--trust_code"  # It lets a run execute the code that its workdir stores.
 
 
 class Flags(NamedTuple):
@@ -18,11 +19,13 @@ class Flags(NamedTuple):
     name: str | None  # The value of the last --config.
     given: Given
     others: list[str]
+    trusts_code: bool
 
     @property
     def words(self) -> list[str]:
         """The config's flags, each as one word."""
-        return [f"--config={self.name}"] * bool(self.name) + [word(*x) for x in self.given]
+        named = [f"--config={self.name}"] * bool(self.name)
+        return named + [word(*x) for x in self.given] + [TRUST_CODE] * self.trusts_code
 
 
 def word(field: str, text: str | None) -> str:
@@ -33,8 +36,8 @@ def word(field: str, text: str | None) -> str:
 def split(argv: Sequence[str]) -> Flags:
     """Separates a config's flags from the other arguments, after reading any --flagfile.
 
-    >>> split(["--config", "a", "--config.seed", "-1", "--noconfig.elastic", "--jobs=2"])
-    Flags(name='a', given=[('seed', '-1'), ('elastic', 'false')], others=['--jobs=2'])
+    >>> split(["--config", "a", "--config.seed", "-1", "--noconfig.elastic", "--jobs=2"])[:3]
+    ('a', [('seed', '-1'), ('elastic', 'false')], ['--jobs=2'])
     """
     try:
         words = collections.deque(flags.FlagValues().read_flags_from_files(argv))
@@ -53,4 +56,4 @@ def split(argv: Sequence[str]) -> Flags:
             given.append((field, text))
         else:
             name = text
-    return Flags(name, given, others)
+    return Flags(name, given, [x for x in others if x != TRUST_CODE], TRUST_CODE in others)

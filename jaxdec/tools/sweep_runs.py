@@ -24,6 +24,7 @@ from jaxdec.training.loop import batched
 from jaxdec.training.loop.run_context import keep_compiled
 from jaxdec.training.processes import JAX_PROCESSES, Processes
 from jaxdec.training.run import Run
+from jaxdec.training.tasks import trust
 
 
 @dataclasses.dataclass
@@ -106,7 +107,7 @@ def train(
         shares.put(cores[job::jobs] or cores)
     # References between a config's fields may hold lambdas, which the pool cannot pickle.
     batches = [cloudpickle.dumps(alike) for alike in _grouped(requests, most)]
-    with ProcessPoolExecutor(jobs, context, _start_job, (shares,)) as pool:
+    with ProcessPoolExecutor(jobs, context, _start_job, (shares, trust.granted)) as pool:
         started = [pool.submit(_job, batch, folder) for batch in batches]
         try:
             for future in track(
@@ -118,7 +119,8 @@ def train(
             raise
 
 
-def _start_job(shares: Any) -> None:
+def _start_job(shares: Any, trusted: set[str]) -> None:
+    trust.granted.update(trusted)  # The home folder may not be writable.
     if cores := shares.get():
         os.sched_setaffinity(0, cores)
     keep_compiled()

@@ -3,6 +3,7 @@
 --config takes a file, the name of a built-in config (a recipe), or a workdir with its saved values.
 --workdir takes a folder or a gs:// URL for the outputs. Give each run its own workdir. To resume a
 run, repeat its command. To evaluate its newest checkpoint, add --config.mode=evaluate.
+If the workdir in --config stores Python code that you have not run here, it needs --trust_code.
 
 Several processes find each other under jaxdec launch, Slurm, Open MPI, Kubernetes and on Cloud TPU
 pods. To start them by hand, pass --coordinator=HOST:PORT --processes=N --process=I. Behind a

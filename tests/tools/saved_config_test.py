@@ -25,15 +25,15 @@ pathlib.Path("executed").touch()
 
 def get_config():
     config = jaxdec.default_config()
-    config.update(nodes=2, steps=4, batch_size=4, checkpoint_every=2, sizes=(1, 2), others=[3])
-    config.model.hidden, config.algorithm.name, config.topology.name = (4,), NAME, "ring"
+    config.update(nodes=2, steps=4, batch_size=4, checkpoint_every=2, **OWN)
+    config.model.hidden, config.algorithm.name, config.topology.name = (4,), "dsgd", NAME
     return config
 
 def sweep(add):
     add(seed=0), add(steps=2)
 """
 TASK = f"""{HEAD}
-NAME = "dsgd"
+NAME, OWN = "chain", dict(sizes=(1, 2), others=[3])
 
 def task(config):
     rows = np.float32([(0,) + config.sizes, [0, 0] + config.others] * 2)
@@ -41,8 +41,8 @@ def task(config):
     return jaxdec.Task({{"w": np.ones(3, "f")}}, loss, train=rows, test=rows)
 """
 REGISTERED = f"""{HEAD}
-NAME = "mine"
-jaxdec.algorithms.register(NAME, lambda gossip, learning_rate: jaxdec.algorithms.dsgd(gossip, 0.1))
+NAME, OWN = "mine", dict()
+jaxdec.topology.register(NAME, jaxdec.topology.chain)
 """
 
 
@@ -53,7 +53,7 @@ def as_user(tmp_path, monkeypatch):
     def as_user(state):
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / state))
         monkeypatch.setattr(trust, "granted", set())
-        jaxdec.algorithms.NAMES.pop("mine", None)
+        jaxdec.topology.NAMES.pop("mine", None)
         pathlib.Path("executed").unlink(missing_ok=True)
 
     monkeypatch.chdir(tmp_path)

@@ -76,7 +76,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _start_of_program(argv: Sequence[str]) -> int:
     """Returns the index of the first word that is neither a flag nor a flag's value."""
     for i, (before, word) in enumerate(itertools.pairwise(["", *argv])):
-        if word == "--" or not (word.startswith("-") or re.fullmatch(r"--(?!no)[^=]+", before)):
+        is_value = re.fullmatch(r"--(?!no|trust_code)[^=]+", before)
+        if word == "--" or not (word.startswith("-") or is_value):
             return i
     return len(argv)
 

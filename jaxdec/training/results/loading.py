@@ -27,18 +27,19 @@ from jaxdec.training.placement import Placement
 from jaxdec.training.results import model_files, optimizer_states
 from jaxdec.training.results.arrays import metrics_until, model_arrays
 from jaxdec.training.results.result import Result, with_best
-from jaxdec.training.tasks.task import OBJECTS, announce_stored_code
+from jaxdec.training.tasks import task
+from jaxdec.training.tasks.task import OBJECTS
 
 
-def load(workdir: storage.PathLike, model: Any = None) -> Result:
+def load(workdir: storage.PathLike, model: Any = None, *, trust_code: bool = False) -> Result:
     """Loads the result of a run from a checkpoint in its workdir.
 
     Only the average of the nodes' models is held in memory. `Result.node` reads an individual
     node's model from the workdir on demand.
 
     If the run's config file defines a function `task(config)`, the source code of that file is
-    stored in the workdir's config.json. `load` executes that code. Use `jaxdec.load_arrays` for a
-    workdir that you do not trust.
+    stored in the workdir's config.json. `load` has to execute that code, and does so only if you
+    have run that file here, or trust it. `jaxdec.load_arrays` executes nothing.
 
     Args:
       workdir: The run's local folder or `gs://` URL. `WORKDIR/checkpoints/STEP` selects an earlier
@@ -46,12 +47,14 @@ def load(workdir: storage.PathLike, model: Any = None) -> Result:
       model: A model with the structure of the one passed to `jaxdec.fit`, or a function that builds
         it. Its values are ignored. A run that was trained from a config file does not need it,
         and neither does a model from `jaxdec.models.from_pretrained`.
+      trust_code: Whether to execute stored code that you have not run here. This is remembered.
 
     Returns:
       A `Result`, as `jaxdec.fit` returns it.
 
     Raises:
-      ConfigError: The folder holds no checkpoint, or `model` does not match it.
+      ConfigError: The folder holds no checkpoint, `model` does not match it, or its code is not
+        trusted.
       CheckpointError: The checkpoint cannot be read.
 
     Examples:
@@ -66,6 +69,8 @@ def load(workdir: storage.PathLike, model: Any = None) -> Result:
     """
     folder, step = split_path(storage.path(workdir, "workdir"))
     config = saved_config(folder, f"workdir={folder}")
+    if trust_code:
+        task.trust_code(config)
     saved, run = stored.latest(folder, step=step), None
     saved.verify(models_only=True)
     reference = base_model.read(folder)
@@ -74,7 +79,6 @@ def load(workdir: storage.PathLike, model: Any = None) -> Result:
     elif config.task.file == OBJECTS:
         pure = _split_as_saved(folder, config, saved, model)
     else:
-        announce_stored_code(config, folder / "config.json")
         # No node will train or send.
         config.update(lift="simulate", wire_compression=False, allow_unstable=True)
         config.mesh.data = 1  # A worker may have had more devices than this machine has.

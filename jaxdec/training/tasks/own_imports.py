@@ -9,6 +9,16 @@ import sys
 from jaxdec.errors import warn
 
 _appended: set[str] = set()  # The folders of config files that `allow` has put on `sys.path`.
+is_command = False  # The command line sets this.
+
+
+def allow_current_folder() -> None:
+    """Lets the config files of a command import from the current folder, as `python -m` does.
+
+    This waits until such a file is executed, because the folder may be a stranger's workdir.
+    """
+    if is_command and not sys.flags.safe_path and os.getcwd() not in sys.path[:1]:
+        sys.path.insert(0, os.getcwd())
 
 
 def allow(config_file: str | os.PathLike[str]) -> None:

@@ -5,7 +5,6 @@ import dataclasses
 import hashlib
 import importlib.util
 import pathlib
-import sys
 import types
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Protocol, TypeAlias
@@ -21,7 +20,7 @@ from jaxdec.algorithms import table
 from jaxdec.data import Dataset, Examples, synthetic
 from jaxdec.data.sources import EachNode
 from jaxdec.errors import ConfigError
-from jaxdec.training.tasks import own_imports
+from jaxdec.training.tasks import own_imports, trust
 
 # The value of `config.task.file` for a run of `fit`, whose task is not defined by a file.
 OBJECTS = "jaxdec.fit"
@@ -100,12 +99,21 @@ def record_file(config: ConfigDict, path: str) -> None:
       path: The path of the file.
     """
     source = read(path)
-    if config.task.file is None and hasattr(execute(path, source), "task"):
+    if config.task.file is not None:
+        return
+    if hasattr(execute(path, source), "task"):
         config.task.file, config.task.source = path, source
-    elif config.task.file is None and (
-        table.NAMES.keys() - table.BUILTIN or topology.NAMES.keys() - topology.BUILTIN
-    ):
+    elif table.NAMES.keys() - table.BUILTIN or topology.NAMES.keys() - topology.BUILTIN:
         config.task.source = source
+    else:
+        return
+    trust_code(config)
+
+
+def trust_code(config: ConfigDict) -> None:
+    """Allows the source in `config.task` to be executed, also by this user's later processes."""
+    if config.task.source is not None:
+        trust.grant(config.task.file or _UNNAMED, config.task.source)
 
 
 def repeat_registrations(config: ConfigDict) -> None:
@@ -118,14 +126,15 @@ def repeat_registrations(config: ConfigDict) -> None:
     graphs = {config.topology.name, config.topology.outer} - {None}
     is_known = config.algorithm.name in table.NAMES and graphs <= topology.NAMES.keys()
     if not is_known or graphs & topology.REPLACEABLE & topology.BUILTIN:
-        execute(config.task.file or _UNNAMED, config.task.source)
+        _execute_stored(config)
 
 
 def load(config: ConfigDict) -> Task:
     """Executes the file in `config.task`, and returns the result of its `task(config)`.
 
     Raises:
-      ConfigError: The file or its `task` function fails, or does not return a `Task`.
+      ConfigError: The source is not trusted, it or its `task` function fails, or that does not
+        return a `Task`.
     """
     path = config.task.file
     if path == OBJECTS:
@@ -140,7 +149,8 @@ def load(config: ConfigDict) -> Task:
             raise ConfigError(
                 f"config.task.file={path}: {error.strerror}; use a file that defines task(config)"
             ) from error
-    make = getattr(execute(path, config.task.source), "task", None)
+        trust_code(config)
+    make = getattr(_execute_stored(config), "task", None)
     if make is None:
         raise ConfigError(
             f"config.task.file={path} defines no task; add def task(config): return "
@@ -159,6 +169,17 @@ def load(config: ConfigDict) -> Task:
             "jaxdec.Task(model=..., loss=..., train=..., test=...)"
         )
     return found
+
+
+def _execute_stored(config: ConfigDict) -> types.ModuleType:
+    """Executes the source in `config.task`, which may come from a stranger's workdir."""
+    path = config.task.file or _UNNAMED
+    trust.check(path, config.task.source)
+    try:
+        return execute(path, config.task.source)
+    except ConfigError as error:
+        hint = "jaxdec.load_arrays reads a workdir's weights without its code"
+        raise ConfigError(f"{error}; {hint}") from error
 
 
 def _as_written(config: ConfigDict) -> ConfigDict:
@@ -185,16 +206,6 @@ def own_arguments(config: ConfigDict, group: str) -> dict[str, Any]:
         for key, value in config[SHADOWED].to_dict().items()
         if key.startswith(f"{group}/") and value is not None
     }
-
-
-def announce_stored_code(config: ConfigDict, origin: object) -> None:
-    """Prints a notice if the config, read from the file `origin`, holds code that will be run."""
-    if config.task.file not in (None, OBJECTS) or config.task.source:
-        print(
-            f"note: executing the Python code of {config.task.file or _UNNAMED} stored in "
-            f"{origin}; jaxdec.load_arrays reads a workdir without executing anything",
-            file=sys.stderr,
-        )
 
 
 def label(fields: dict[str, Any]) -> str | None:
@@ -224,7 +235,8 @@ def read(path: str) -> str:
 
 
 def execute(path: str, source: str, name: str | None = None) -> types.ModuleType:
-    """Executes the source of a config file and returns it as a module."""
+    """Executes the source of a config file that the user has named, and returns it as a module."""
+    own_imports.allow_current_folder()
     if path != _UNNAMED:
         own_imports.allow(path)
         own_imports.warn_of_other_folders(path, source)

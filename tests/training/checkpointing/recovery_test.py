@@ -114,16 +114,14 @@ def test_an_elastic_resume_equals_a_restore_into_a_new_workdir(tmp_path):
 
 
 @pytest.mark.slow
-def test_load_announces_stored_code_and_load_arrays_executes_none(tmp_path, capsys):
+def test_load_executes_stored_code_and_load_arrays_executes_none(tmp_path, capsys):
     (tmp_path / "lora.py").write_text(CONFIG + "print('executed')\n")
     flags = (f"--config={tmp_path}/lora.py", f"--workdir={tmp_path}/run", "--config.steps=8")
     assert runs.call("train", *flags).returncode == 0
     arrays = jaxdec.load_arrays(tmp_path / "run")
     assert "execut" not in "".join(capsys.readouterr())
     result = jaxdec.load(tmp_path / "run")
-    printed = capsys.readouterr()
-    assert "executed" in printed.out
-    assert f"note: executing the Python code of {tmp_path}/lora.py stored in" in printed.err
+    assert "executed" in capsys.readouterr().out
     assert (arrays.step, arrays.history, arrays.summary) == (8, result.history, result.summary)
     lora = result.model.lora.lora_b[...]
     np.testing.assert_array_equal(arrays.params["lora"]["lora_b"]["value"], lora)

@@ -126,6 +126,7 @@ def test_its_gossip_is_audited_and_its_time_planned(mine):
 def test_a_task_that_fails_says_where(mine, text, said):
     config = jaxdec.default_config()
     config.task.file, config.task.source = "mine.py", text
+    tasks.trust_code(config)
     with pytest.raises(ConfigError, match=said) as error:
         tasks.load(config)
     assert "\n" not in str(error.value)
