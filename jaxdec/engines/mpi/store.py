@@ -10,12 +10,13 @@ from jaxdec.distributed.world import World
 from jaxdec.engines.mpi.checkpoints import NodeCheckpoints, find_latest
 from jaxdec.engines.mpi.disks import Disks
 from jaxdec.engines.mpi.recovery import Snapshots
-from jaxdec.engines.mpi.result import collect_result
+from jaxdec.engines.mpi.result import from_memory, from_workdir
 from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.training.checkpointing import best, frozen, restore, stored, workdir
-from jaxdec.training.checkpointing.checkpoint import Checkpoints
+from jaxdec.training.checkpointing.checkpoint import InMemory
 from jaxdec.training.checkpointing.stored import Saved
 from jaxdec.training.loop.store import Note, Start, Store
+from jaxdec.training.results.collect import collect_result
 from jaxdec.training.results.result import Result
 from jaxdec.training.run import Run
 
@@ -114,9 +115,16 @@ class MpiStore(Store):
         return NodeCheckpoints(self._world, self._disks, folder, step, is_saved, keep_every)
 
     def _collect(self) -> Result:
-        source = self.checkpoints if self.folder is None else self.folder
-        assert not isinstance(source, Checkpoints)
-        return collect_result(self.run, self._world, source, self.records, self.summary)
+        run, world, kept = self.run, self._world, self.checkpoints
+        # Every process gets the metrics of the lowest surviving rank.
+        records, summary = world.broadcast(lambda: (self.records, self.summary))
+        if self.folder is None:
+            assert isinstance(kept, InMemory)
+            assert kept.state is not None
+            models = from_memory(run, world, kept.state)
+            return collect_result(run, None, kept.state, records, summary, models)
+        saved, held = from_workdir(run, world, self.folder)
+        return collect_result(run, self.folder, saved, records, summary, held)
 
 
 def share_records(disks: Disks, folder: storage.Path) -> None:

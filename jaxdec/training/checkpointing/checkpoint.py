@@ -314,7 +314,7 @@ class InMemory:
     is_durable = False
 
     def __init__(self) -> None:
-        self._state: TrainState | None = None
+        self.state: TrainState | None = None
 
     def __enter__(self) -> InMemory:
         return self
@@ -324,7 +324,7 @@ class InMemory:
 
     def latest_step(self) -> int | None:
         """Returns the step of the state held in memory, or None before the first save."""
-        return None if self._state is None else int(self._state.step)
+        return None if self.state is None else int(self.state.step)
 
     def steps(self) -> list[int]:
         """Returns a list with the step of the state held in memory. It is empty before any save."""
@@ -339,13 +339,13 @@ class InMemory:
         The reference is valid until a training step donates the state's buffers.
         """
         del step, window, dtypes
-        self._state = state
+        self.state = state
 
     def restore(self, step: int, like: TrainState) -> tuple[TrainState, Window]:
         """Returns the state last passed to `save`, and an empty list of pending metrics."""
         del step, like
-        assert self._state is not None
-        return self._state, []
+        assert self.state is not None
+        return self.state, []
 
     def wait(self) -> None:
         """Does nothing, because an in-memory checkpoint has no background write to wait for."""

@@ -9,7 +9,7 @@ from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.training.checkpointing import best, first_host, frozen, restore, stored, transfer
 from jaxdec.training.identity import consistency
 from jaxdec.training.loop.store import Store
-from jaxdec.training.results.collect import collect_relayed
+from jaxdec.training.results.collect import collect_result
 from jaxdec.training.results.result import Result
 from jaxdec.training.run import Run
 
@@ -76,4 +76,6 @@ class FirstHostStore(Store):
     _writer = writer
 
     def _collect(self) -> Result:
-        return collect_relayed(self.run, self.folder, self.records, self.summary)
+        step = self.run.processes.on_first(lambda: stored.latest(self.folder).step, ConfigError)
+        saved = first_host.Relayed(self.folder, step)
+        return collect_result(self.run, self.folder, saved, self.records, self.summary)

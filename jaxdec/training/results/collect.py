@@ -10,17 +10,21 @@ import jax
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
-from jaxdec.errors import CheckpointError, ConfigError
+from jaxdec.errors import CheckpointError
 from jaxdec.models.adapters.base import is_key
 from jaxdec.training import device_memory
-from jaxdec.training.checkpointing import array_names, first_host, stored, transfer
-from jaxdec.training.checkpointing.checkpoint import Checkpoints, InMemory
+from jaxdec.training.checkpointing import array_names, transfer
+from jaxdec.training.checkpointing.first_host import Relayed
+from jaxdec.training.checkpointing.stored import StoredState
 from jaxdec.training.checkpointing.stored_arrays import mean_of
 from jaxdec.training.placement import to_host
 from jaxdec.training.results import model_files, optimizer_states
 from jaxdec.training.results.loading import stored_models
 from jaxdec.training.results.result import Result
 from jaxdec.training.run import Run
+from jaxdec.training.state import TrainState
+
+Model = tuple[PyTree, PyTree]  # Parameters and batch statistics.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -30,120 +34,116 @@ class NodeModels:
     A call returns `held[i]` if the node's model is in memory, and `read(i)` otherwise.
     """
 
-    held: dict[int, tuple[PyTree, PyTree]]
-    read: Callable[[int], tuple[PyTree, PyTree]]
+    held: dict[int, Model]
+    read: Callable[[int], Model]
 
-    def __call__(self, i: int) -> tuple[PyTree, PyTree]:
+    def __call__(self, i: int) -> Model:
         return self.held[i] if i in self.held else self.read(i)
 
 
 def collect_result(
     run: Run,
-    checkpoints: Checkpoints | InMemory,
+    folder: storage.Path | None,
+    saved: TrainState | StoredState | Relayed | None,
     records: list[dict[str, Any]],
     summary: dict[str, Any],
+    gathered: tuple[Any, Model] | None = None,
 ) -> Result:
-    """Returns a finished run's `Result` in host memory. All JAX processes must call this.
+    """Returns a finished run's `Result` in host memory. All processes must call this.
 
     With a workdir, only the mean model and the models of this process's nodes are loaded.
     Without a workdir, the result holds the models of all nodes.
+
+    Args:
+      run: The run.
+      folder: Its workdir.
+      saved: Its last state or checkpoint, or None if this process sees only a part of that.
+      records: The logged metrics.
+      summary: The final metrics.
+      gathered: The nodes' models and their mean, for processes that JAX does not connect. The
+        former are stacked, or with a workdir, a dict of those that this process holds.
     """
-    if isinstance(checkpoints, InMemory):
-        state, _ = checkpoints.restore(run.settings.steps, run.abstract_state())
-        stacked = state.params, state.statistics
-        nodes, mean = _to_host(
-            (stacked, run.evaluation().mean_model(*stacked, run.node_weights(state)))
-        )
-        states = optimizer_states.from_memory(run, state)
-    else:
-        saved = stored.latest(checkpoints.workdir)
-        saved.verify(models_only=True)
-        arrays = stored_models(checkpoints.workdir, saved, run.model)
-        mean = _to_host(_mean_model(run, saved, arrays))
-        read = functools.partial(saved.node, arrays)
-        nodes = NodeModels({i: read(i) for i in run.placement.own if i < saved.nodes}, read)
-        states = optimizer_states.from_checkpoint(saved, run)
-    return make_result(run, nodes, mean, records, summary, states)
-
-
-def collect_relayed(
-    run: Run, folder: storage.Path, records: list[dict[str, Any]], summary: dict[str, Any]
-) -> Result:
-    """Like `collect_result`, for a workdir that only process 0 can read."""
-    step = run.processes.on_first(lambda: stored.latest(folder).step, ConfigError)
-    saved, like = first_host.Relayed(folder, step), run.abstract_state()
-    read: Any = functools.partial(_on_first_host, folder)
     states = None
-    if run.processes.is_first:
-        saved.local.verify(models_only=True)
-        read = functools.partial(saved.local.node, stored_models(folder, saved.local, run.model))
-        states = optimizer_states.from_checkpoint(saved.local, run)
-    sources = range(saved.nodes) if saved.nodes == run.settings.nodes else None
-    stacked = saved.restore({"params": like.params, "statistics": like.statistics}, sources)
-    weights = transfer.hand_out(lambda _: saved.local.weights) if sources else None
-    mean = _to_host(run.evaluation().mean_model(**stacked, weights=weights))
-    wanted = run.processes.gather(json.dumps([i for i in run.placement.own if i < saved.nodes]))
-    own = transfer.hand_out(
+    if isinstance(saved, TrainState):
+        stacked = saved.params, saved.statistics
+        nodes, mean = gathered or _to_host(
+            (stacked, run.evaluation().mean_model(*stacked, run.node_weights(saved)))
+        )
+        states = optimizer_states.from_memory(run, saved)
+    else:
+        assert folder is not None
+        is_relayed = isinstance(saved, Relayed)
+        local = saved.local if isinstance(saved, Relayed) and run.processes.is_first else saved
+        read: Any = functools.partial(_on_another_disk, folder, is_relayed)
+        arrays = None
+        if isinstance(local, StoredState):
+            if gathered is None:
+                local.verify(models_only=True)
+            arrays = stored_models(folder, local, run.model)
+            read = functools.partial(local.node, arrays)
+            states = optimizer_states.from_checkpoint(local, run)
+        if gathered is None:
+            assert saved is not None
+            mean = _to_host(_mean_model(run, saved, arrays))
+            gathered = _own_models(run, saved, read), mean
+        nodes, mean = NodeModels(gathered[0], read), gathered[1]
+    pure, shards = run.model, run.model_shards
+    if shards > 1:
+        pure = pure._replace(frozen=_to_host(pure.frozen))
+    tokens, count = model_files.token_folder(run.config), run.settings.nodes
+    return Result(pure, nodes, mean, records, summary, shards, states, tokens, run.labels, count)
+
+
+def _on_another_disk(folder: storage.Path, is_relayed: bool, node: int) -> NoReturn:
+    remedy = (
+        "ask for it on the first process"
+        if is_relayed
+        else "copy the nodes/ folders under that path from all hosts into one workdir, and call "
+        "jaxdec.load"
+    )
+    raise CheckpointError(
+        f"node {node} was trained by another process, and the hosts do not share {folder}; {remedy}"
+    )
+
+
+def _own_models(
+    run: Run, saved: StoredState | Relayed, read: Callable[[int], Model]
+) -> dict[int, Model]:
+    """Returns the models of this process's nodes. If they are relayed, process 0 reads them."""
+    count = saved.nodes
+    own = [i for i in run.placement.own if i < count]
+    if isinstance(saved, StoredState):
+        return {i: read(i) for i in own}
+    wanted, like = run.processes.gather(json.dumps(own)), run.abstract_state()
+    named = transfer.hand_out(
         lambda to: {str(i): array_names.named_leaves(read(i)) for i in json.loads(wanted[to])}
     )
     model = like.params, like.statistics
-    held = {int(i): array_names.map_named(arrays.get, model) for i, arrays in own.items()}
-    return make_result(run, NodeModels(held, read), mean, records, summary, states)
+    return {int(i): array_names.map_named(arrays.get, model) for i, arrays in named.items()}
 
 
-def _on_first_host(folder: storage.Path, node: int) -> NoReturn:
-    raise CheckpointError(
-        f"node {node} was trained by another process, and the hosts do not share {folder}; ask "
-        "for it on the first process"
-    )
-
-
-def make_result(
-    run: Run,
-    nodes: Any,
-    mean: PyTree,
-    records: list[dict[str, Any]],
-    summary: dict[str, Any],
-    states: optimizer_states.Reader | None = None,
-) -> Result:
-    """Returns the `Result` of a run, given its models in host memory.
-
-    `nodes` provides each node's model, and `mean` is their average. `records` holds the logged
-    metrics, and `summary` the final ones. `states` returns a node's optimizer state.
-    """
-    pure = (
-        run.model._replace(frozen=_to_host(run.model.frozen)) if run.model_shards > 1 else run.model
-    )
-    tokens = model_files.token_folder(run.config)
-    return Result(
-        pure,
-        nodes,
-        mean,
-        records,
-        summary,
-        run.model_shards,
-        states,
-        tokens,
-        run.labels,
-        run.settings.nodes,
-    )
-
-
-def _mean_model(run: Run, saved: stored.StoredState, arrays: PyTree) -> tuple[PyTree, PyTree]:
-    """Returns the parameters and batch statistics of the mean model of the checkpoint `saved`.
+def _mean_model(run: Run, saved: StoredState | Relayed, arrays: PyTree) -> Model:
+    """Returns the mean model of the checkpoint `saved`.
 
     If the checkpoint and `run` have the same node count, the devices compute the mean, and each
-    process reads only its own shards. Otherwise, the host computes the mean from `arrays`, a pytree
-    of handles that read the saved arrays on demand.
+    process reads only its own shards. Otherwise, a host computes the mean. `arrays` is a pytree of
+    handles that read the saved arrays on demand.
     """
-    if saved.nodes != run.settings.nodes:  # A finished elastic run, opened by another job.
+    like = run.abstract_state()
+    models = {"params": like.params, "statistics": like.statistics}
+    # Another job may open a finished elastic run.
+    sources = range(saved.nodes) if saved.nodes == run.settings.nodes else None
+    if isinstance(saved, Relayed):
+        stacked = saved.restore(models, sources)
+        weights = transfer.hand_out(lambda _: saved.local.weights) if sources else None
+    elif sources:
+        with device_memory.room_for(like.params):
+            stacked, weights = saved.restore(models, sources), saved.weights
+    else:
         params, statistics = jax.tree.map(mean_of, arrays)
         params = run.placement.replicate(params, run.gossip.specs or jax.P())
         return params, run.evaluation().recalibrate(params, statistics)
-    like, sources = run.abstract_state(), range(saved.nodes)
-    with device_memory.room_for(like.params):
-        stacked = saved.restore({"params": like.params, "statistics": like.statistics}, sources)
-    return run.evaluation().mean_model(**stacked, weights=saved.weights)
+    return run.evaluation().mean_model(**stacked, weights=weights)
 
 
 def _to_host(tree: PyTree) -> PyTree:
