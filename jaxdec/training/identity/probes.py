@@ -15,8 +15,8 @@ import os
 import platform
 import re
 import textwrap
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Container
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -30,6 +30,7 @@ from jaxdec.data.normalize import columns
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, selection
 from jaxdec.models.sharding import default_spec, shard_locally
+from jaxdec.training import device_memory
 from jaxdec.training.optimizer import optimizer_noise
 from jaxdec.training.optimizer.algorithm import Algorithm
 from jaxdec.training.placement import Placement
@@ -89,6 +90,18 @@ def program_digests(run: Run) -> dict[str, Any]:
         name: attempt(digest, functools.partial(first_update, algorithm), pure.params)
         for name, algorithm in optimizers(run).items()
     }
+
+
+def take(
+    run: Run, like: PyTree, batch: dict[str, Any], shards: int = 1, skip: Container[str] = ()
+) -> dict[str, Probe]:
+    """Probes the loss and each optimizer, except those in `skip`. See `probe_loss` for the rest."""
+    found, arguments = {}, (run.model.params, run.settings.steps, shards)
+    if LOSS not in skip:
+        with device_memory.room_for(run.model.frozen if shards == 1 else ()):
+            found[LOSS] = attempt(probe_loss, run.objective, like, batch, shards)
+    chosen = {name: x for name, x in optimizers(run).items() if name not in skip}
+    return found | {name: attempt(probe_optimizer, x, *arguments) for name, x in chosen.items()}
 
 
 def synthetic_batch(run: Run) -> dict[str, Any]:
@@ -377,6 +390,27 @@ def hardware(run: Run) -> list[Any]:
     devices = jax.local_devices()
     found = [platform.node(), devices[0].device_kind, len(devices), os.environ.get("XLA_FLAGS")]
     return found + ([f"{run.model_shards} shards"] if run.model_shards > 1 else [])
+
+
+class Comparison(NamedTuple):
+    """How an old and a new probe of one loss or optimizer relate."""
+
+    error: str | None  # Why one of them could not be taken.
+    change: str | None  # The first output that differs.
+    finite: tuple[bool, bool]  # Whether each has finite outputs.
+    is_random: bool  # Whether both draw random numbers.
+
+
+def compare(before: dict[str, Probe], now: dict[str, Probe], moved: bool) -> dict[str, Comparison]:
+    """Compares each probe in `now` with the one of the same name. For `moved`, see `differing`."""
+
+    def one(old: Probe, new: Probe) -> Comparison:
+        error = old.get("error") or new.get("error")
+        change = None if error else next(iter(differing(old, new, moved)), None)
+        finite = old.get("finite", False), new.get("finite", False)
+        return Comparison(error, change, finite, bool(old.get("random") and new.get("random")))
+
+    return {name: one(before[name], new) for name, new in now.items()}
 
 
 def differing(old: Probe, new: Probe, moved: bool) -> list[str]:
