@@ -141,3 +141,18 @@ def test_a_recipe_trains_resumes_and_loads_and_notices_other_data(tmp_path):
     assert runs.call(*words).returncode == 0
     info.write_text(info.read_text() + "\n")
     assert "data.name" in runs.call(*words).stderr
+
+
+def test_a_download_is_prepared_once_and_hidden_from_tfds(tmp_path):
+    def download(builder, download_dir, download_config):
+        assert download_dir == tmp_path / "downloads"  # TFDS's own downloads are reused.
+        write(builder.data_path.parent)
+
+    with (
+        mock.patch("importlib.util.find_spec"),  # TensorFlow is not installed.
+        mock.patch.object(tfds.core.DatasetBuilder, "download_and_prepare", download),
+    ):
+        for _ in range(2):
+            records.prepare("cifar100", tmp_path)
+    assert [path.name for path in tmp_path.iterdir()] == [records.OURS]
+    assert catalog.contents("cifar100", tmp_path).classes == CLASSES

@@ -188,7 +188,6 @@ def test_one_pass_names_all_unreadable_images_and_the_next_checks_only_those(fol
 def test_other_suffixes_and_subfolders_are_read_and_other_files_are_named(
     folders, tmp_path, capsys
 ):
-    imagenet.prepare(tmp_path / "former", folders)
     own = folders / "train" / SYNSETS[1]
     (own / "more").mkdir()
     (own / "more" / "up").symlink_to(own)
@@ -200,9 +199,6 @@ def test_other_suffixes_and_subfolders_are_read_and_other_files_are_named(
     assert f"are left out: {SYNSETS[1]}/boxes.txt\n" in capsys.readouterr().err
     labels = {x["file_name"].decode(): x["label"] for x in stored(imagenet.NAME, tmp_path, "train")}
     assert (len(labels), {labels[name] for name in names}) == (16, {LABELS[1]})
-    imagenet.prepare(tmp_path / "former", folders)  # An earlier version read only those images.
-    assert "another --data_dir" in capsys.readouterr().err
-    assert len(imagenet.load(tmp_path / "former").train) == 12
 
 
 def test_an_undecodable_image_is_named(folders, tmp_path):
@@ -278,7 +274,7 @@ import os, pathlib, sys
 from jaxdec.data.vision import imagenet
 
 def kill(event, arguments):
-    is_writing = event == "open" and "incomplete." in str(os.listdir(sys.argv[1]))
+    is_writing = event == "open" and any(pathlib.Path(sys.argv[1]).glob("*/incomplete.*"))
     if is_writing and str(arguments[0]).endswith(sys.argv[3]):
         os.kill(os.getpid(), 9)
 
@@ -297,7 +293,7 @@ def test_a_killed_preparation_does_not_pass_for_finished(at, folders, tmp_path):
         imagenet.load(tmp_path)
     command.prepare(imagenet.NAME, tmp_path, folders)
     assert sorted(imagenet.load(tmp_path).train.groups) == sorted(4 * LABELS)
-    assert os.listdir(tmp_path / imagenet.NAME) == ["5.1.0"]
+    assert os.listdir(tmp_path / records.OURS / imagenet.NAME) == ["5.1.0"]
 
 
 LIMITED = """
@@ -400,6 +396,17 @@ def test_cifar10_is_what_its_archive_holds(version, tmp_path):
     path.write_bytes(path.read_bytes()[:-4])
     with pytest.raises(data.DataError, match="not a complete archive"):
         command.prepare("cifar10", tmp_path / "other", path)
+
+
+def test_tfds_does_not_take_our_datasets_for_its_own(folders, tmp_path):
+    import tensorflow_datasets as tfds
+
+    cifar_archive(archive := tmp_path / "cifar-10-binary.tar.gz")
+    for name, source in (("cifar10", archive), (imagenet.NAME, folders)):
+        command.prepare(name, tmp_path / "data", source)
+        assert not tfds.builder(name, data_dir=tmp_path / "data").is_prepared()
+        found = serialization.files({"data": {"name": name, "data_dir": tmp_path / "data"}})
+        assert "dataset_info.json" in {path.name for path in found["data.name"]}
 
 
 WITH_TENSORFLOW = """

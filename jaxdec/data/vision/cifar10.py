@@ -35,7 +35,7 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
     if existing := records.newest("cifar10", data_dir):
         record_writer.check_source(existing, source, lambda: digest)
     else:
-        _write(data_dir.expanduser() / "cifar10" / "3.0.2", rows, digest)
+        _write(data_dir.expanduser() / records.OURS / "cifar10" / "3.0.2", rows, digest)
 
 
 def _write(folder: pathlib.Path, rows: dict[str, np.ndarray], digest: str) -> None:

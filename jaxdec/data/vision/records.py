@@ -18,18 +18,31 @@ from jaxdec.data import open_files, prepared
 from jaxdec.data.progress import Progress
 from jaxdec.errors import DataError
 
+# The subfolder of data_dir in which we prepare datasets of the TFDS catalog. TFDS would give any
+# program whatever is in DATA_DIR/NAME, even a subset, or a format that `tfds.load` cannot read.
+OURS = "jaxdec_tfds"
 _READERS = 3  # Threads per call, which hide the latency of a disk. TFDS would start one per shard.
 _CHUNK = 256  # Records that a pass over the split reads at a time.
 
 
+def location(tfds_name: str, data_dir: pathlib.Path) -> pathlib.Path:
+    """Returns the folder with a dataset's versions: ours if it has any, and otherwise TFDS's."""
+    ours = data_dir.expanduser() / OURS / tfds_name
+    return ours if _versions(ours) else data_dir.expanduser() / tfds_name
+
+
 def newest(tfds_name: str, data_dir: pathlib.Path) -> pathlib.Path | None:
     """Returns the folder of the newest prepared version of a dataset, or None."""
-    versions = {
+    versions = _versions(location(tfds_name, data_dir))
+    return versions[max(versions)] if versions else None
+
+
+def _versions(folder: pathlib.Path) -> dict[tuple[int, ...], pathlib.Path]:
+    return {
         tuple(map(int, path.parent.name.split("."))): path.parent
-        for path in (data_dir.expanduser() / tfds_name).glob("*/dataset_info.json")
+        for path in folder.glob("*/dataset_info.json")
         if re.fullmatch(r"\d+\.\d+\.\d+", path.parent.name)  # skips incomplete folders
     }
-    return versions[max(versions)] if versions else None
 
 
 class Records:
@@ -150,13 +163,16 @@ def splits(
 
 
 def prepare(tfds_name: str, data_dir: pathlib.Path, manual_dir: pathlib.Path | None = None) -> None:
-    """Downloads a dataset from the TFDS catalog and writes it in ArrayRecord format.
+    """Downloads a dataset from the TFDS catalog and writes it in ArrayRecord format, if needed.
 
     `manual_dir` holds any source files that TFDS requires you to download yourself.
 
     Raises:
       DataError: TensorFlow, the network, or the files in `manual_dir` are unavailable.
     """
+    data_dir = data_dir.expanduser()
+    if newest(tfds_name, data_dir):
+        return
     if importlib.util.find_spec("tensorflow") is None:
         raise DataError(
             f"{tfds_name} is prepared by TFDS, which needs TensorFlow; run: "
@@ -166,10 +182,8 @@ def prepare(tfds_name: str, data_dir: pathlib.Path, manual_dir: pathlib.Path | N
 
     download = tfds.download.DownloadConfig(manual_dir=manual_dir and manual_dir.expanduser())
     try:
-        builder = tfds.builder(
-            tfds_name, data_dir=data_dir.expanduser(), file_format="array_record"
-        )
-        builder.download_and_prepare(download_config=download)
+        builder = tfds.builder(tfds_name, data_dir=data_dir / OURS, file_format="array_record")
+        builder.download_and_prepare(download_dir=data_dir / "downloads", download_config=download)
     except Exception as error:  # TFDS raises many unrelated exception types
         reason = " ".join(str(error).split())
         raise DataError(f"TFDS could not prepare {tfds_name}: {reason}") from error
