@@ -25,14 +25,11 @@ def test_importing_the_package_alone_imports_no_jax():
 def test_an_engine_is_imported_when_it_is_chosen():
     code = """
 import sys
-import contextlib
+import jaxdec, numpy as np
 from jaxdec import engines
-from jaxdec.distributed import engine_table
-from jaxdec.training import build
 def loaded(): return sorted(x for x in sys.modules if x.startswith("jaxdec.engines."))
 print(loaded())
-with contextlib.suppress(TypeError):  # It has no run to train.
-    engine_table.row("spmd").train()
+jaxdec.fit(np.ones(()), lambda w, x: w * x.sum(), train=np.ones(128), steps=1, verbose=False)
 print(loaded())
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

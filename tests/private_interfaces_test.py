@@ -16,9 +16,9 @@ from jax._src.interpreters import mlir, pxla
 from jax.interpreters import batching
 
 import jaxdec
-from jaxdec.engines import schedules
 from jaxdec.gossip import stack_inspection
 from jaxdec.models import attention
+from jaxdec.training import schedules
 from jaxdec.xla import cudnn, internals, node_vmap, passes
 from tests.support.bytecode import renamed
 

@@ -1,13 +1,8 @@
-"""Each engine's way to connect, validate and train, and the features that it supports.
+"""How each engine connects, whether it is synchronous, and which features it supports."""
 
-The rows name their functions, which belong to higher layers and are imported on first use.
-"""
-
-import contextlib
 import enum
 import pkgutil
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from jaxdec import errors
 
@@ -34,40 +29,12 @@ class Feature(enum.Enum):
     SHARES = "`node_microbatches`"
 
 
-def _lazy(path: str) -> Callable[..., Any]:
-    """Returns a function that calls the one at "module:name" in this package."""
-    return lambda *arguments: pkgutil.resolve_name(f"jaxdec.{path}")(*arguments)
+class Connection(enum.Enum):
+    """A way for the processes of a job to find each other."""
 
-
-class Connection(NamedTuple):
-    """A way for the processes of a job to find each other.
-
-    Attributes:
-      launch: Starts them on this machine, for `jaxdec launch`, and returns the job's exit code.
-      join: Connects this process to its job, for `startup.connect`.
-      connected: Provides the processes of one run, for `engines.connected`.
-    """
-
-    launch: Callable[..., int]
-    join: Callable[..., contextlib.AbstractContextManager[Any]]
-    connected: Callable[..., contextlib.AbstractContextManager[Any]]
-
-
-JAX = Connection(
-    _lazy("tools.launch.command:launch_with_jax"),
-    _lazy("distributed.startup:join_with_jax"),
-    _lazy("engines:connected_in_job"),
-)
-MPI = Connection(
-    _lazy("tools.launch.command:launch_with_mpi"),
-    _lazy("distributed.startup:join_with_mpi"),
-    _lazy("engines:connected_in_job"),
-)
-HUB = Connection(
-    _lazy("tools.launch.command:launch_peers"),
-    _lazy("distributed.startup:join_as_peer"),
-    _lazy("engines:connected_to_hub"),
-)
+    JAX = enum.auto()
+    MPI = enum.auto()
+    HUB = enum.auto()
 
 
 class Engine(NamedTuple):
@@ -75,34 +42,28 @@ class Engine(NamedTuple):
 
     Attributes:
       connection: How its processes find each other.
-      validate: Takes a config and its settings, and raises a `ConfigError` if it cannot run them.
-      train: Takes a run, its workdir and its callbacks, trains it, and returns its store.
       is_synchronous: Whether all nodes take the same steps.
       features: What it supports.
-      lower_step: Takes a run, and lowers a node's step, if that is one program of its own.
     """
 
     connection: Connection
-    validate: Callable[..., None]
-    train: Callable[..., Any]
     is_synchronous: bool
     features: frozenset[Feature]
-    lower_step: Callable[..., Any] | None = None
 
     @property
     def uses_mpi(self) -> bool:
         """Whether processes connect through MPI."""
-        return self.connection is MPI
+        return self.connection is Connection.MPI
 
     @property
     def uses_hub(self) -> bool:
         """Whether processes meet at a hub, and may join and leave."""
-        return self.connection is HUB
+        return self.connection is Connection.HUB
 
     @property
     def is_one_program(self) -> bool:
         """Whether one XLA program runs all nodes, and they communicate in the compiled step."""
-        return self.connection is JAX
+        return self.connection is Connection.JAX
 
     @property
     def has_workers(self) -> bool:
@@ -119,39 +80,33 @@ DEFAULT = "spmd"
 _ALL = frozenset(Feature)
 TABLE = {
     "spmd": Engine(
-        JAX,
-        _lazy("training.configuration.validate:check_spmd"),
-        _lazy("engines.spmd:train_run"),
+        Connection.JAX,
         is_synchronous=True,
         features=_ALL - {Feature.WIRE_COMPRESSION},
     ),
     "host": Engine(
-        MPI,
-        _lazy("training.configuration.validate:check_host"),
-        _lazy("engines.host.trainer:train_run"),
+        Connection.MPI,
         is_synchronous=True,
         features=_ALL
         - {Feature.HIERARCHY, Feature.NODE_COLLECTIVES, Feature.COLUMN_STOCHASTIC}
         - {Feature.NODE_MASSES, Feature.DELAYED, Feature.SHARES},
     ),
     "async": Engine(
-        MPI,
-        _lazy("training.configuration.validate:check_asynchronous"),
-        _lazy("engines.asynchronous.trainer:train_run"),
+        Connection.MPI,
         is_synchronous=False,
         features=frozenset({Feature.OWN_STARTS}),
     ),
     "peers": Engine(
-        HUB,
-        _lazy("training.configuration.validate:check_peers"),
-        _lazy("engines.peers.trainer:train_run"),
+        Connection.HUB,
         is_synchronous=False,
         features=frozenset({Feature.LOCAL_STEPS, Feature.SHARED_ITERATOR, Feature.LINE_SEARCH}),
-        lower_step=_lazy("engines.peers.step:lower"),
     ),
 }
-# A run on the virtual clock has this check besides its engine's.
-check_on_clock = _lazy("engines.simulator.trainer:checked")
+
+
+def check_on_clock(config: object) -> None:
+    """A run on the virtual clock has this check besides its engine's."""
+    pkgutil.resolve_name("jaxdec.engines.simulator.trainer:checked")(config)
 
 
 def row(name: str) -> Engine:

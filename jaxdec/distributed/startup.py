@@ -44,35 +44,25 @@ def connect(
     given = launchers.with_variables(given, os.environ)
     if warning := launchers.separate_copies(given, os.environ, engine):
         print_warning(warning)
-    join = stay_alone if given.processes == 1 else engine_table.row(engine).connection.join
-    with join(engine, given, timeout, watchdog_seconds, gpus) as found:
+    joined: contextlib.AbstractContextManager[world.World | None] = contextlib.nullcontext()
+    if given.processes != 1:
+        if engine_table.row(engine).uses_hub:
+            _divide_gpus_among_peers(given, gpus)
+        elif engine_table.row(engine).uses_mpi:
+            ask_launcher_for_mpi(engine)
+            launchers.check_mpirun(given, os.environ, engine)
+            joined = world.connect(os.environ, gpus, timeout)
+        else:
+            joined = join_with_jax(engine, given, timeout, watchdog_seconds, gpus)
+    with joined as found:
         yield found
 
 
-def stay_alone(*_: object) -> contextlib.AbstractContextManager[None]:
-    """Connects nothing, for the only process of a job."""
-    return contextlib.nullcontext()
-
-
-def join_as_peer(
-    engine: str, given: Job, timeout: float, watchdog_seconds: float, gpus: int | None
-) -> contextlib.AbstractContextManager[None]:
-    """Connects nothing, but divides the GPUs among peers that were launched on this machine."""
-    del engine, timeout, watchdog_seconds
+def _divide_gpus_among_peers(given: Job, gpus: int | None) -> None:
+    """Divides the GPUs among peers that were launched on this machine."""
     is_local = os.environ.get(launchers.COORDINATOR, "").startswith("127.0.0.1:")
     if is_local and given.processes and given.process is not None:
         claim_among_equals(given.process, given.processes, gpus)
-    return contextlib.nullcontext()
-
-
-def join_with_mpi(
-    engine: str, given: Job, timeout: float, watchdog_seconds: float, gpus: int | None
-) -> contextlib.AbstractContextManager[world.World | None]:
-    """Connects through MPI. The arguments are those of `connect`."""
-    del watchdog_seconds
-    ask_launcher_for_mpi(engine)
-    launchers.check_mpirun(given, os.environ, engine)
-    return world.connect(os.environ, gpus, timeout)
 
 
 def join_with_jax(

@@ -1,4 +1,4 @@
-"""Connects and trains a run as the row of `config.engine` in the table of engines says."""
+"""Connects and trains a run with the engine of `config.engine`, which is imported only then."""
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
@@ -28,32 +28,20 @@ def processes_of(world: World | None) -> Processes:
     return MpiProcesses(world)
 
 
+@contextlib.contextmanager
 def connected(
     config: ConfigDict, folder: storage.Path | None = None, job: Job = script.training
-) -> contextlib.AbstractContextManager[Processes]:
-    """Returns a context manager that yields the processes which train the run of `config`."""
-    return engine_table.row(config.engine).connection.connected(config, folder, job)
-
-
-@contextlib.contextmanager
-def connected_in_job(
-    config: ConfigDict, folder: storage.Path | None, job: Job
 ) -> Iterator[Processes]:
-    """Yields the processes of a job that were started together."""
-    del folder
-    with job(config.engine, config.watchdog_seconds) as world:
-        yield processes_of(world)
+    """Yields the processes that train the run of `config`. A peer belongs to no job."""
+    if engine_table.row(config.engine).uses_hub:
+        protocol.check_installed()
+        from jaxdec.engines.peers import trainer
 
-
-def connected_to_hub(
-    config: ConfigDict, folder: storage.Path | None, job: Job
-) -> contextlib.AbstractContextManager[Processes]:
-    """Returns a context manager that yields this process as a peer, which belongs to no job."""
-    del job
-    protocol.check_installed()
-    from jaxdec.engines.peers import trainer
-
-    return trainer.connected(config, folder)
+        with trainer.connected(config, folder) as processes:
+            yield processes
+    else:
+        with job(config.engine, config.watchdog_seconds) as world:
+            yield processes_of(world)
 
 
 def train(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback] = ()) -> Store:
@@ -62,4 +50,12 @@ def train(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback] =
         from jaxdec.engines.simulator import trainer
 
         return trainer.train_run(run, folder, callbacks)
-    return run.settings.traits.train(balance.with_measured_shares(run), folder, callbacks)
+    if run.settings.traits.is_one_program:
+        from jaxdec.engines.spmd import train_run
+    elif run.settings.traits.is_synchronous_mpi:
+        from jaxdec.engines.host.trainer import train_run
+    elif run.settings.traits.has_workers:
+        from jaxdec.engines.asynchronous.trainer import train_run
+    else:
+        from jaxdec.engines.peers.trainer import train_run
+    return train_run(balance.with_measured_shares(run), folder, callbacks)

@@ -18,7 +18,7 @@ from jaxdec.data.chats import conversations
 from jaxdec.distributed import engine_table, hosts
 from jaxdec.errors import ConfigError, warn
 from jaxdec.gossip import references
-from jaxdec.training import precision
+from jaxdec.training import peer_step, precision
 from jaxdec.training.configuration import factories
 from jaxdec.training.console import screen
 from jaxdec.training.gradient import make_gradient
@@ -75,8 +75,8 @@ def needed(run: Run) -> int:
     settings, model = run.settings, run.model
     if settings.traits.is_one_program:
         return of_steps(run, run.phases[:1])
-    if settings.traits.lower_step is not None:
-        return peak(buffers(settings.traits.lower_step(run).compile()))
+    if settings.traits.uses_hub:
+        return peak(buffers(peer_step.lower(run).compile()))
     longest = run.abstract_batch(run.batch_shapes - 1)
     batch = jax.tree.map(lambda x: x.update(shape=x.shape[1:], sharding=None), longest)
     arrays = jax.eval_shape(lambda *x: x, model.params, model.statistics, model.frozen)

@@ -23,13 +23,13 @@ from experiments.peers.trial import journal
 from jaxdec.data import split
 from jaxdec.data.dataset import NodeBatches
 from jaxdec.data.indexed import Arrays
-from jaxdec.engines import schedules
 from jaxdec.engines.peers import tuning
 from jaxdec.engines.peers.dense_replica import DenseReplica
 from jaxdec.errors import ConfigError, TrainingInterruptedError
 from jaxdec.peers import invitation
 from jaxdec.peers.plan import Plan
 from jaxdec.peers.records import Record, Speed, Timing, Tuning
+from jaxdec.training import schedules
 from jaxdec.training.configuration.validate import validate
 from tests.peers.conftest import HERE, hub  # noqa: F401
 from tests.programs import peer as program

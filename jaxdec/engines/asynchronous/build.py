@@ -13,7 +13,6 @@ from jaxdec._typing import PyTree
 from jaxdec.algorithms.keywords import STEP
 from jaxdec.data import sources
 from jaxdec.data.streams import StreamEndedError
-from jaxdec.engines import schedules
 from jaxdec.engines.asynchronous import shared_data
 from jaxdec.engines.asynchronous.averaging import FlatAverage, PairwiseAverage
 from jaxdec.engines.asynchronous.group import Group
@@ -23,6 +22,7 @@ from jaxdec.engines.asynchronous.worker import Cuts, Endpoint, GradientRecord, W
 from jaxdec.engines.node import GradientFn, Model, update_keywords
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
+from jaxdec.training import schedules
 from jaxdec.training.configuration.communication import worker_options
 from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.loop.run_context import RunContext

@@ -22,13 +22,13 @@ from jaxdec._typing import PyTree
 from jaxdec.algorithms import outer
 from jaxdec.engines.peers import fragments, states
 from jaxdec.engines.peers.fragments import Span
-from jaxdec.engines.peers.step import lifted
 from jaxdec.models.adapters.base import is_key
 from jaxdec.peers import PROTOCOL, messages
 from jaxdec.peers.dense import checksum, chunks
 from jaxdec.peers.learner import PARTS, Arrays, Part
 from jaxdec.storage import as_checkpoint_error
 from jaxdec.training.loop.divergence import Failures, non_finite
+from jaxdec.training.peer_step import lifted
 from jaxdec.training.placement import uncached_to_host
 from jaxdec.training.reporting.metrics import weighted_mean
 from jaxdec.training.reporting.throughput import BatchClock, WorkCounter

@@ -11,7 +11,6 @@ from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec.distributed import launchers
-from jaxdec.engines import schedules
 from jaxdec.engines.peers import kinds, membership, terms, tuning
 from jaxdec.engines.peers.batches import batches_of, examples_of
 from jaxdec.engines.peers.evaluation import PeerEvaluation
@@ -29,6 +28,7 @@ from jaxdec.peers.member import Member
 from jaxdec.peers.messenger import LeavingError
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.rounds import Rounds
+from jaxdec.training import schedules
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.checkpointing import workdir
 from jaxdec.training.loop.lifecycle import start_run

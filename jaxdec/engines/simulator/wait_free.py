@@ -11,12 +11,12 @@ import optax
 
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.keywords import STEP
-from jaxdec.engines import schedules
 from jaxdec.engines.asynchronous.build import model_bytes
 from jaxdec.engines.asynchronous.replica import Replica
 from jaxdec.engines.node import update_keywords
 from jaxdec.engines.simulator.ad_psgd import Asynchronous, Cluster, Gradient, Read
 from jaxdec.engines.simulator.mailboxes import Call, Mailbox, MailboxGossip, refuse
+from jaxdec.training import schedules
 from jaxdec.training.run import Run
 from jaxdec.training.step import shared_key
 from jaxdec.xla.jaxprs import is_collective, walk

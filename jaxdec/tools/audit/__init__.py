@@ -21,13 +21,13 @@ from ml_collections import ConfigDict
 from jaxdec.algorithms.averaging import bytes_reduced
 from jaxdec.distributed import engine_table
 from jaxdec.engines.peers import states as peer_states
-from jaxdec.engines.peers import step as peer_step
 from jaxdec.errors import ConfigError, warn
 from jaxdec.gossip import Gossip, all_reduce_bytes, references
 from jaxdec.tools.audit.memory import Memory, buffers, peak, summarize
 from jaxdec.tools.audit.schedule import Prediction, Schedule, predict, read
 from jaxdec.tools.audit.targets import Target
 from jaxdec.topology import Topology, complete
+from jaxdec.training import peer_step
 from jaxdec.training.build import build
 from jaxdec.training.configuration import automatic, elastic, factories, run_length, spanning
 from jaxdec.training.configuration.settings import resolve, resolve_mesh

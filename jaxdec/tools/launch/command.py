@@ -110,32 +110,14 @@ def _names_a_config(flags: Sequence[str]) -> bool:
 
 
 def _launch(program: Sequence[str], processes: int, devices: int | None, engine: str) -> int:
-    return engine_table.row(engine).connection.launch(program, processes, devices, engine)
-
-
-def _command(program: Sequence[str], engine: str) -> list[str]:
-    module = ["jaxdec"] if program[0] in COMMANDS else ["jaxdec.tools.launch.runner", engine]
-    return [sys.executable, "-m", *module, *program]
-
-
-def launch_with_mpi(
-    program: Sequence[str], processes: int, devices: int | None, engine: str
-) -> int:
-    """Runs a script or command under mpirun, and returns the exit code."""
-    return local.run_under_mpirun(_command(program, engine), processes, devices)
-
-
-def launch_peers(program: Sequence[str], processes: int, devices: int | None, engine: str) -> int:
-    """Runs a script or command as peers with a hub of their own, and returns the exit code."""
-    selects = [f"--config.engine={engine}"] * (program[0] in COMMANDS)
-    return local.run_peers([*_command(program, engine), *selects], processes, devices)
-
-
-def launch_with_jax(
-    program: Sequence[str], processes: int, devices: int | None, engine: str
-) -> int:
     """Runs a script or command, and starts it again if it asks for MPI. Returns the exit code."""
-    command = _command(program, engine)
+    module = ["jaxdec"] if program[0] in COMMANDS else ["jaxdec.tools.launch.runner", engine]
+    command = [sys.executable, "-m", *module, *program]
+    if engine_table.row(engine).uses_mpi:
+        return local.run_under_mpirun(command, processes, devices)
+    if engine_table.row(engine).uses_hub:
+        selects = [f"--config.engine={engine}"] * (program[0] in COMMANDS)
+        return local.run_peers([*command, *selects], processes, devices)
     with tempfile.TemporaryDirectory() as requests:
         variables = {launchers.ENGINE_REQUEST: requests}
         code = local.Launcher(command, processes, devices, variables=variables).wait()

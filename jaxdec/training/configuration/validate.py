@@ -194,7 +194,7 @@ def validate(
     _check_coarse_formats(settings)
     check_gossip_momentum(settings)
     _check_features(config, settings)
-    settings.traits.validate(config, settings)
+    _ENGINE_CHECKS[settings.engine](config, settings)
     _check_mesh(config, settings)
     count = jax.device_count() if devices is None else len(devices)
     if settings.lift == "mesh" and sharing.is_possible(settings, count):
@@ -631,6 +631,14 @@ def check_host(config: ConfigDict, settings: Settings) -> None:
             "config.wire_compression=True needs blosc2: pip install 'jaxdec[async]', or set "
             "config.wire_compression=False"
         )
+
+
+_ENGINE_CHECKS = {
+    "spmd": check_spmd,
+    "host": check_host,
+    "async": check_asynchronous,
+    "peers": check_peers,
+}
 
 
 def _check_features(config: ConfigDict, settings: Settings) -> None:

@@ -12,10 +12,9 @@ import optax
 from jaxdec import data
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.local_updates import LocalStepsState
-from jaxdec.engines import schedules
-from jaxdec.engines.peers import states
 from jaxdec.gossip import Gossip
 from jaxdec.topology import isolated
+from jaxdec.training import schedules
 from jaxdec.training.run import Run
 from jaxdec.training.state import AXES, NODE, TrainState
 from jaxdec.training.step import make_node_step
@@ -41,7 +40,8 @@ def lifted(run: Run, identity: int) -> Lifted:
 
 def lower(run: Run) -> jax.stages.Lowered:
     """Lowers the step for the run's longest batches. Its weights may be shapes."""
-    state = states.with_fragments(run.abstract_state(), ())
+    state = run.abstract_state()
+    state = dataclasses.replace(state, opt_state=state.opt_state._replace(fragments=()))
     batch = run.abstract_batch(run.batch_shapes - 1)
     shared = run.placement.abstract_shared((run.model.frozen, np.uint32(0), np.float32(1)))
     return lifted(run, 0).lower(state, batch, *shared)
