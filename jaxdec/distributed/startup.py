@@ -53,7 +53,7 @@ def connect(
             launchers.check_mpirun(given, os.environ, engine)
             joined = world.connect(os.environ, gpus, timeout)
         else:
-            joined = join_with_jax(engine, given, timeout, watchdog_seconds, gpus)
+            joined = join_with_jax(given, timeout, watchdog_seconds, gpus)
     with joined as found:
         yield found
 
@@ -66,10 +66,9 @@ def _divide_gpus_among_peers(given: Job, gpus: int | None) -> None:
 
 
 def join_with_jax(
-    engine: str, given: Job, timeout: float, watchdog_seconds: float, gpus: int | None
+    given: Job, timeout: float, watchdog_seconds: float, gpus: int | None
 ) -> contextlib.AbstractContextManager[None]:
     """Connects through `jax.distributed`. The arguments are those of `connect`."""
-    del engine
     if given.coordinator is None and launchers.lacks_coordinator(os.environ):
         address = world.choose_coordinator(os.environ, timeout)
         given = dataclasses.replace(given, coordinator=address)

@@ -32,7 +32,7 @@ def test_a_job_separates_communicators_unless_it_has_no_need(cards, per_node, is
     monkeypatch.setenv("XLA_FLAGS", "")
     monkeypatch.setattr(autotuning, "cards", lambda: [[1]] * cards)
     monkeypatch.setattr(hosts, "connect", lambda *_: os.environ["XLA_FLAGS"])
-    at_start = startup.join_with_jax("spmd", hosts.Job("127.0.0.1:1", 2, 0), 1, 1, per_node)
+    at_start = startup.join_with_jax(hosts.Job("127.0.0.1:1", 2, 0), 1, 1, per_node)
     assert at_start == (f"{SPLITTING}=false" if is_set else "")
 
 
