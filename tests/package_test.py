@@ -76,7 +76,7 @@ def test_every_public_name_is_there_and_type_checkers_see_it():
 
 
 def test_submodules_are_attributes_and_nothing_else_is():
-    for name in ("algorithms", "gossip", "registry", "wire"):
+    for name in ("algorithms", "gossip", "errors", "wire"):
         assert isinstance(getattr(jaxdec, name), types.ModuleType)
     for name in ("algorithm", "_private"):
         with pytest.raises(AttributeError, match=f"has no attribute '{name}'"):

@@ -29,7 +29,8 @@ from experiments.study import (
     read_lines,
     report,
 )
-from jaxdec.engines.simulator.run import simulate, timed
+from jaxdec.engines.simulator.timing import timed
+from jaxdec.trainer import simulate
 from jaxdec.training.loop.run_context import keep_compiled
 
 HERE = pathlib.Path(__file__).parent

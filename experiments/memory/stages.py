@@ -103,7 +103,7 @@ def job(folder: pathlib.Path, nodes: int, width: int, measure: Measure) -> None:
         checkpoints.save(0, state, [])
     del state
     with measure("result of fit"):
-        collect_result(run, checkpoints, [], {})
+        collect_result(run, folder / "job", stored.latest(folder / "job"), [], {})
     with measure("restore from the mean"):
         saved = stored.latest(folder / "job")
         saved.verify()

@@ -147,7 +147,7 @@ class Case:
             **(summed if self.method == "all-reduce" else {}),
             **OWN_FIELDS,
         )
-        return build_for(request.config, target, request.task, request.own)
+        return build_for(request.config, target, request.task, request.optimizer)
 
 
 def measure(model: str, method: str) -> dict[str, Any]:

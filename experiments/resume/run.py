@@ -21,7 +21,7 @@ from rich.table import Table
 
 from configs import quickstart
 from jaxdec.training import build as runs
-from jaxdec.training.checkpointing.checkpoint import Checkpoints
+from jaxdec.training.checkpointing import stored
 
 KILLS = 20
 FIELDS = {
@@ -44,8 +44,8 @@ def end_of(folder: pathlib.Path) -> dict[str, str]:
     """Returns hashes of a run's final state, metrics and summary, without timings."""
     config = quickstart.get_config()
     config.update_from_flattened_dict(FIELDS)
-    checkpoints = Checkpoints(folder, read_only=True)
-    state, _ = checkpoints.restore(FIELDS["steps"], runs.build(config).initial_state())
+    like = runs.build(config).abstract_state()
+    state = stored.StoredState(folder, FIELDS["steps"]).restore(like, range(config.nodes))
     arrays = hashlib.sha256()
     for leaf in jax.tree.leaves(state):
         arrays.update(np.asarray(leaf).tobytes())

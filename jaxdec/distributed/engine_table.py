@@ -1,7 +1,6 @@
 """How each engine connects, whether it is synchronous, and which features it supports."""
 
 import enum
-import pkgutil
 from typing import NamedTuple
 
 from jaxdec import errors
@@ -102,11 +101,6 @@ TABLE = {
         features=frozenset({Feature.LOCAL_STEPS, Feature.SHARED_ITERATOR, Feature.LINE_SEARCH}),
     ),
 }
-
-
-def check_on_clock(config: object) -> None:
-    """A run on the virtual clock has this check besides its engine's."""
-    pkgutil.resolve_name("jaxdec.engines.simulator.trainer:checked")(config)
 
 
 def row(name: str) -> Engine:

@@ -46,10 +46,11 @@ from jaxdec.tools import check_disks, check_steps, command, token_cost, verdict
 from jaxdec.tools.runtime import spmd
 from jaxdec.training import build as runs
 from jaxdec.training import device_memory
-from jaxdec.training.configuration import communication, run_length, serialization, variants
+from jaxdec.training.configuration import communication, serialization, variants
+from jaxdec.training.configuration.completion import completed
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.console import screen
-from jaxdec.training.identity import consistency
+from jaxdec.training.experiment import Experiment
 from jaxdec.training.placement import Placement
 from jaxdec.training.run import Run, TrainStep
 from jaxdec.xla import compiler, per_node
@@ -234,7 +235,7 @@ class Check:
 
 
 def _built(config: ConfigDict) -> Run:
-    run = consistency.build_alike(config)
+    run = Experiment(config).build()
     if device_memory.limit():
         device_memory.check(run)
     return run
@@ -315,8 +316,7 @@ def _warn_of_cores() -> None:
 
 def _with_enough_steps(config: ConfigDict, steps: int) -> ConfigDict:
     """Returns a copy of `config` that has batches for `steps` steps and two periods."""
-    run_length.fit_warmup(config)
-    config = config.copy_and_resolve_references()
+    config = completed(config).copy_and_resolve_references()
     period = config.max_executables * (config.local_steps or 1)
     config.steps = max(config.steps, steps + 2 * period)
     return config

@@ -1,8 +1,8 @@
 """Trains the runs of a sweep, in this process or in several."""
 
 import contextlib
-import copy
 import dataclasses
+import functools
 import json
 import multiprocessing
 import os
@@ -19,10 +19,9 @@ from jaxdec.errors import ConfigError
 from jaxdec.tools import own_modules
 from jaxdec.tools.compare import rows, trials
 from jaxdec.training.console import screen, silenced
-from jaxdec.training.identity import consistency
+from jaxdec.training.experiment import Experiment
 from jaxdec.training.loop import batched
 from jaxdec.training.loop.run_context import keep_compiled
-from jaxdec.training.processes import JAX_PROCESSES, Processes
 from jaxdec.training.run import Run
 from jaxdec.training.tasks import trust
 
@@ -34,39 +33,12 @@ class Request:
     Attributes:
       config: Its config.
       row: Its key, overrides and workdir.
-      simulates: Whether to simulate the nodes, although `lift="auto"` would choose a mesh.
-      changed: The user's modules that have changed since the run began, once it is built.
+      changed: The user's modules that have changed since the run began, once it has started.
     """
 
     config: ConfigDict
     row: rows.Row
-    simulates: bool = False
     changed: Sequence[str] = ()
-    callbacks = ()
-
-    def itself(self) -> "Request":
-        """Returns this request, for `Trial.request`."""
-        return self
-
-    def build(
-        self, processes: Processes, folder: storage.Path | None, like: Run | None = None
-    ) -> Run:
-        """Builds the run, and compares the user's modules with those of its workdir."""
-        run = self.checked(processes, folder, like)
-        if folder is not None and self.config.check_workdir:
-            self.changed = own_modules.changed(folder)
-        return run
-
-    def checked(
-        self, processes: Processes, folder: storage.Path | None, like: Run | None = None
-    ) -> Run:
-        """Builds the run without writing anything."""
-        config = copy.deepcopy(self.config)
-        if self.simulates:
-            config.lift = "simulate"
-        run = consistency.build_alike(config, processes, folder, like)
-        run.config.lift = self.config.lift  # The workdir stays that of `jaxdec train`.
-        return run
 
 
 def groups(runs: Sequence[tuple[dict[str, Any], ConfigDict]], most: int) -> list[list[int]]:
@@ -142,20 +114,23 @@ def _grouped(requests: Sequence[Request], most: int) -> list[list[Request]]:
 def _train_here(
     requests: Sequence[Request], folder: storage.Path, most: int
 ) -> Iterator[list[Request]]:
-    grouped = _grouped(requests, len(requests))
-    families = [_family(alike, folder, most, is_only_run=len(requests) == 1) for alike in grouped]
+    families = []
+    of_trial: dict[trials.Trial, Request] = {}
+    for alike in _grouped(requests, len(requests)):
+        families.append(_family(alike, folder, most, is_only_run=len(requests) == 1))
+        of_trial.update(zip(families[-1].trials, alike, strict=True))
     for ended in trials.train(families, screen()):
-        found: list[Any] = [trial.request() for trial in ended]
-        for request, trial in zip(found, ended, strict=True):
+        for trial in ended:
+            request = of_trial[trial]
             request.row = request.row | rows.final_metrics(trial.outcome, trial.metrics)
-        yield found
+        yield [of_trial[trial] for trial in ended]
 
 
 def _family(
     requests: Sequence[Request], folder: storage.Path, most: int, *, is_only_run: bool
 ) -> trials.Family:
     """Checks runs that differ only in seed and learning rate, by building the first."""
-    first = requests[0]
+    first, lift = requests[0], None
 
     @contextlib.contextmanager
     def naming() -> Iterator[None]:
@@ -164,19 +139,32 @@ def _family(
         except ConfigError as error:
             raise ConfigError(f"runs like {first.row['overrides']}: {error}") from error
 
+    def trial(request: Request) -> trials.Trial:
+        own = folder / request.row["workdir"]
+
+        def compare_modules() -> None:
+            if request.config.check_workdir:
+                request.changed = own_modules.changed(own)
+
+        experiment = functools.partial(Experiment, request.config, lift=lift)
+        rate = request.config.algorithm.learning_rate
+        return trials.Trial(experiment, own, rate, when_built=compare_modules)
+
     with naming(), silenced():
-        example = first.checked(JAX_PROCESSES, folder / first.row["workdir"])
+        example = Experiment(first.config).build(folder=folder / first.row["workdir"])
         if not is_only_run and _is_better_simulated(example):
-            for request in requests:
-                request.simulates = True
-            example = first.checked(JAX_PROCESSES, folder / first.row["workdir"])
-        members = [
-            trials.Trial(x.itself, folder / x.row["workdir"], x.config.algorithm.learning_rate)
-            for x in requests
-        ]
+            lift = "simulate"
+            example = Experiment(first.config, lift=lift).build(
+                folder=folder / first.row["workdir"]
+            )
         has_task = first.config.task.file is not None
         return trials.Family(
-            members, example, batched.named_at_rate, naming, code_may_differ=has_task, most=most
+            list(map(trial, requests)),
+            example,
+            batched.named_at_rate,
+            naming,
+            code_may_differ=has_task,
+            most=most,
         )
 
 

@@ -17,8 +17,8 @@ from jaxdec.data.placeholders import PairsOutline
 from jaxdec.data.sources import UserData
 from jaxdec.errors import ConfigError
 from jaxdec.training.configuration import factories, validate
+from jaxdec.training.configuration.completion import changed
 from jaxdec.training.configuration.settings import resolve
-from jaxdec.training.configuration.variants import changed
 from jaxdec.training.loop.data_order import DataOrder
 from tests.support import seeds
 

@@ -222,7 +222,7 @@ def test_a_process_prefers_its_own_error(tmp_path):
 @pytest.mark.weekly(reason="tools/runtime_test.py calibrates processes too")
 @pytest.mark.hosts
 def test_links_between_processes_are_calibrated(tmp_path):
-    ends = HostPair(tmp_path / "profile.json", "jaxdec.runtime.calibrate", "out").end()
+    ends = HostPair(tmp_path / "profile.json", "calibrate", "out").end()
     assert [code for code, _ in ends] == [0, 0], ends
     profile = load(tmp_path / "profile.json")
     assert (profile.engine, profile.devices, profile.calibration.nodes) == ("serial", 4, (2, 8))

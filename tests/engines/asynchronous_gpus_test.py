@@ -40,7 +40,7 @@ def loss(model, x):
 
 def built(**fields):
     request = arguments.parse(model(), loss, **FIELDS | fields)
-    return build(request.config, request.task, request.own)
+    return build(request.config, request.task, request.optimizer)
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import jaxdec
 from configs import default
 from jaxdec.engines.asynchronous.averaging_rate import FIRST_STEPS
 from jaxdec.engines.asynchronous.worker import Worker
-from jaxdec.engines.simulator.run import timed
+from jaxdec.engines.simulator.timing import timed
 
 
 def said(f, *args, **kwargs):

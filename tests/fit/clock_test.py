@@ -8,10 +8,10 @@ import optax
 import pytest
 
 import jaxdec
-from jaxdec.engines.simulator.run import simulate
 from jaxdec.errors import ConfigError, TrainingInterruptedError
 from jaxdec.tools.compare import workdirs
 from jaxdec.tools.compare.comparison import Comparison
+from jaxdec.trainer import simulate
 
 X = np.random.default_rng(0).normal(size=256).astype(np.float32)
 MODEL = np.array(3, np.float32)
@@ -112,7 +112,6 @@ def test_a_restored_run_is_interrupted_and_resumes_to_the_bit(method, tmp_path):
         (dict(clock={"enabled": False, "seconds": 1.0}), "'spmd' ignores clock.seconds=1.0"),
         (dict(engine="async", lift="mesh"), "'async' ignores lift='mesh'"),
         (dict(engine="async", topology=FAILING), "'async' ignores topology.drop_probability=0.3"),
-        (dict(checkpoint_minutes=5, clock={}), "'dpsgd' ignores checkpoint_minutes=5"),
         (dict(algorithm="allreduce", topology=FAILING), "all-reduce ignores topology.drop_prob"),
         (dict(topology=OWN_GRAPH | {"seed": 1}), "own graph ignores topology.seed"),
         (dict(optimizer="relay_sgd", topology=LAZY_TREE), "relay_sgd ignores topology.lazy"),

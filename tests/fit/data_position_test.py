@@ -17,8 +17,8 @@ from jaxdec.data.parallel_text.buckets import BucketedNodeBatches
 from jaxdec.data.parallel_text.sentence_pairs import SentencePairs, Texts
 from jaxdec.data.parallel_text.translation import PairsDataset
 from jaxdec.training.checkpointing import stored
+from jaxdec.training.configuration.completion import changed
 from jaxdec.training.configuration.settings import resolve
-from jaxdec.training.configuration.variants import changed
 from jaxdec.training.loop.data_order import DataOrder
 from tests.support import seeds
 from tests.support.row_uses import ROWS, count_uses

@@ -17,7 +17,7 @@ from jaxdec.trainer import train_and_evaluate
 from jaxdec.training.checkpointing import workdir
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
 from jaxdec.training.configuration import elastic, factories
-from jaxdec.training.identity import consistency
+from jaxdec.training.experiment import Experiment
 from jaxdec.training.loop import reporter
 from tests.support import runs
 from tests.support.crashing_run import count_uses
@@ -146,7 +146,7 @@ def test_a_builtin_task_takes_more_microbatches_unless_it_has_batch_statistics(
     config = jaxdec.default_config()
     config.update(elastic=True, lift="simulate")
     job_of(4)
-    assert consistency.build_alike(config).config.accumulate == accumulate
+    assert Experiment(config).build().config.accumulate == accumulate
 
 
 @pytest.mark.slow

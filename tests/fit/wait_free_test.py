@@ -15,9 +15,10 @@ import jaxdec
 from experiments.wait_free import run as experiment
 from experiments.wait_free.run import swift
 from jaxdec.engines.simulator.clock import GradientTimes
-from jaxdec.engines.simulator.run import simulate, timed
+from jaxdec.engines.simulator.timing import timed
 from jaxdec.errors import ConfigError
 from jaxdec.runtime_model.compute import Compute
+from jaxdec.trainer import simulate
 from tests.references import wait_free as wait_free_reference
 
 pytestmark = pytest.mark.filterwarnings("ignore:the workers' shares of the gradients")

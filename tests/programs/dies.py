@@ -6,21 +6,21 @@ import time
 
 from jaxdec import __main__
 from jaxdec.distributed import world
-from jaxdec.training.identity import consistency
+from jaxdec.training import experiment
 
-build = consistency.build
+build = experiment.build
 
 
-def dying(config, **options):
+def dying(*arguments, **options):
     if os.environ["OMPI_COMM_WORLD_RANK"] == "1":
         if os.environ["HOW"] == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         if os.environ["HOW"] == "raise":
             raise OSError("no disk")
         time.sleep(8)
-    return build(config, **options)
+    return build(*arguments, **options)
 
 
 if __name__ == "__main__":
-    consistency.build, world.WARNING_SECONDS = dying, 2.0
+    experiment.build, world.WARNING_SECONDS = dying, 2.0
     __main__.start()

@@ -9,7 +9,7 @@ import pytest
 
 from jaxdec.distributed import transport
 from jaxdec.distributed.world import connect
-from jaxdec.errors import ConfigError, LeaderFailedError, PeerLostError
+from jaxdec.errors import LeaderFailedError, PeerLostError
 
 
 def value_of(rank):
@@ -47,23 +47,6 @@ def check_order_and_runs(world):
     assert [len(own.wait(lambda: own.take("test"))[1]) for _ in range(2)] == [500_000, 1]
 
 
-def check_former_interface(world):
-    from jaxdec.asynchronous.mpi import Counts, Endpoint
-    from jaxdec.host.exchange import Exchange, messages_of
-
-    assert world.alike(lambda: (world.rank, {"seed": 0})) == world.comm.rank
-    with pytest.raises(ConfigError, match="seed"):
-        world.alike(lambda: (None, {"seed": world.rank}))
-    messages, received = messages_of(world), {world.rank: world.rank}
-    messages.handle = received.__setitem__
-    endpoint = Endpoint(messages, Counts(world.rank, 1, [0] * 3), jnp.zeros(1))
-    world.meet()
-    messages.broadcast(world.rank)
-    world.transport.wait(lambda: endpoint.tend() and received == {0: 0, 1: 1, 2: 2})
-    with Exchange(messages=messages, rounds=None, like=(), steps=0) as exchange:
-        assert exchange.meet(world.rank, sum) == 3
-
-
 def check_death(world):
     world.gather(None)
     if world.rank == 0:
@@ -86,6 +69,5 @@ if __name__ == "__main__":
         check_values(connected)
         check_errors(connected)
         check_order_and_runs(connected)
-        check_former_interface(connected)
         check_death(connected)
         print("passed")

@@ -36,7 +36,7 @@ def built(target, loss=loss, **options):
     data = np.zeros((1024, WIDTH), np.float32)
     options = dict(optimizer=optax.adamw(1e-3), nodes=8, batch_size=1024) | options
     request = arguments.parse(WEIGHTS, loss, train=data, **options)
-    return build_for(request.config, target, request.task, request.own)
+    return build_for(request.config, target, request.task, request.optimizer)
 
 
 def overlap(found):

@@ -28,7 +28,7 @@ def built(optimizer, **fields):
     del given["verbose"]
     request = arguments.parse(given.pop("model"), given.pop("loss"), optimizer=optimizer, **given)
     return build(
-        request.config, request.task, request.own, outer=request.outer, graphs=request.graphs
+        request.config, request.task, request.optimizer, outer=request.outer, graphs=request.graphs
     )
 
 

@@ -15,7 +15,8 @@ import scipy.stats
 
 import jaxdec
 from jaxdec.errors import ConfigError
-from jaxdec.tools.compare import timing, together, trials, variants
+from jaxdec.tools.compare import timing, trials, variants
+from jaxdec.training.loop import lockstep
 from tests.support import runs
 
 pytestmark = pytest.mark.slow
@@ -187,14 +188,14 @@ def test_runs_in_one_batch_stop_separately(vmapped):
 @pytest.mark.usefixtures("interruptible", "single_steps")
 def test_it_resumes_and_the_command_reads_it(study, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    steps, step = itertools.count(1), together.Lockstep.advance
+    steps, step = itertools.count(1), lockstep.Lockstep.advance
 
     def counted(*arguments):
         if next(steps) == 12 + 5:
             os.kill(os.getpid(), signal.SIGINT)
         return step(*arguments)
 
-    monkeypatch.setattr(together.Lockstep, "advance", counted)
+    monkeypatch.setattr(lockstep.Lockstep, "advance", counted)
     with pytest.raises(KeyboardInterrupt, match="saved step 5"):
         compare(variants=VARIANTS, workdir="w")
     resumed = compare(variants=VARIANTS, workdir="w")
@@ -255,14 +256,14 @@ def test_a_grid_compiles_its_step_and_evaluation_once(passes, step, scores, monk
 
 
 def test_variants_share_the_devices_with_their_frozen_parameters(monkeypatch):
-    used, step = set(), together.Lockstep.advance
+    used, step = set(), lockstep.Lockstep.advance
 
     def watched(group):
         is_due = step(group)
-        used.update(group._runs.state(0).step.devices())
+        used.update(group.stepper.state(0).step.devices())
         return is_due
 
-    monkeypatch.setattr(together.Lockstep, "advance", watched)
+    monkeypatch.setattr(lockstep.Lockstep, "advance", watched)
     weights = jax.device_put({"w": np.zeros(3, "f"), "b": np.ones(3, "f")}, jax.devices()[0])
     options = dict(model=weights, trainable={"w": True, "b": False})
     options["loss"] = lambda model, batch, key: loss({"w": model["w"] + model["b"] / 2}, batch, key)

@@ -15,7 +15,6 @@ from collections import defaultdict
 
 import numpy as np
 import pytest
-from jaxdec.tools.runtime.bounds import least_seconds
 from rich.console import Console
 
 from configs import quickstart
@@ -31,6 +30,7 @@ from jaxdec.tools.runtime import calibrate, options, report, traces
 from jaxdec.tools.runtime.profile import load
 from jaxdec.training.run import TrainStep
 from tests import ROOT
+from tests.references.step_time import least_seconds
 from tests.support import runs
 from tests.support.profiles import planned, written
 
@@ -398,7 +398,8 @@ def test_processes_are_calibrated(tmp_path, extra):
         "2",
         sys.executable,
         "-m",
-        "jaxdec.runtime.calibrate",
+        "jaxdec",
+        "calibrate",
     ]
     flags = ["--config=configs/quickstart.py", "--config.engine=host", "--config.nodes=2"]
     done = subprocess.run(

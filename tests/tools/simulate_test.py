@@ -12,15 +12,16 @@ import jaxdec
 from jaxdec.engines.asynchronous.replica import Model, Replica
 from jaxdec.engines.simulator.ad_psgd import AdPsgd, Cluster, TimingOnlyReplica, no_gradient
 from jaxdec.engines.simulator.baselines import ParameterServer, allreduce_ends, dpsgd_ends
+from jaxdec.engines.simulator.check import resolved
 from jaxdec.engines.simulator.clock import PRESETS, Clock, GradientTimes, NicQueues
-from jaxdec.engines.simulator.run import resolved, simulate, timed
 from jaxdec.engines.simulator.statistics import Throughput, gap, mixing, odds
+from jaxdec.engines.simulator.timing import timed
 from jaxdec.errors import ConfigError, TrainingDivergedError
 from jaxdec.runtime_model.compute import Compute
 from jaxdec.runtime_model.network import Link, Network
 from jaxdec.tools import replay
 from jaxdec.topology import pairs as graph
-from jaxdec.trainer import train_and_evaluate
+from jaxdec.trainer import simulate, train_and_evaluate
 from tests.references import algorithms as reference
 from tests.support import runs
 from tests.support.asynchronous_configs import SGD, asynchronous_config

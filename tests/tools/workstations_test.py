@@ -20,6 +20,7 @@ from jaxdec.tools.launch import job_shape
 from jaxdec.tools.runtime import profile
 from jaxdec.tools.runtime.plan import for_config
 from jaxdec.training.configuration import spanning, variants
+from jaxdec.training.configuration.completion import changed
 from jaxdec.training.configuration.validate import validate
 from tests.support import runs
 from tests.support.cluster import ROOT
@@ -42,7 +43,7 @@ RING = {"topology": {"name": "alternating_exponential_ring", "local": 2}, "mesh"
     ],
 )
 def test_the_printed_flags_give_a_valid_config_for_the_hosts(fields, sizes, expected):
-    config = variants.changed(FAST, **fields)
+    config = changed(FAST, **fields)
     text = spanning.problem(config, sizes)
     for name, value in re.findall(r"--config\.(\S+)=(\S+)", text):
         value = int(value) if value.isdigit() else {"None": None}.get(value, value)
@@ -69,7 +70,7 @@ def test_a_run_looks_at_hosts_and_not_at_processes(monkeypatch):
     monkeypatch.setattr(jax, "process_count", lambda: 4)
     monkeypatch.setattr(jax, "device_count", lambda: 4)
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
-    config = variants.changed(quickstart.get_config(), nodes=2, mesh={"data": 2})
+    config = changed(quickstart.get_config(), nodes=2, mesh={"data": 2})
     monkeypatch.setattr(hosts, "_hostnames", list("aabb"))
     validate(config)
     monkeypatch.setattr(hosts, "_hostnames", list("abcd"))
@@ -157,5 +158,5 @@ def test_the_recipe_for_workstations_keeps_its_batch_on_fewer_hosts(count, accum
 
 
 def test_the_recipe_for_ethernet_is_what_the_verdict_recommends_for_gossip_in_int2():
-    summed = variants.changed(FAST, wire_dtype="int2", algorithm={"b2": 0.95})
+    summed = changed(FAST, wire_dtype="int2", algorithm={"b2": 0.95})
     assert variants.flags(variants.with_scaling(summed), gpt2_small.get_config("ethernet")) == ()

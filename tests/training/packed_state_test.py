@@ -34,7 +34,7 @@ def loss(layers, x):
 
 def built(model=MODEL, loss=loss, **fields):
     request = arguments.parse(model, loss, **FIELDS | fields)
-    return build(request.config, request.task, request.own)
+    return build(request.config, request.task, request.optimizer)
 
 
 def test_a_state_comes_back_with_its_bits_types_and_shardings():

@@ -133,7 +133,7 @@ def test_other_runs_take_single_steps(options, counts):
 def test_a_call_is_short_enough_for_ctrl_c(step_seconds, log_every, monkeypatch):
     monkeypatch.setattr(step_loop, "CALL_SECONDS", 0.25)
     intervals = dict(log_every=log_every, eval_every=10**6, checkpoint_every=10**6)
-    settings = types.SimpleNamespace(steps=2000, profile_steps=0, **intervals)
+    settings = types.SimpleNamespace(steps=2000, profile_steps=0, keep_every=None, **intervals)
     run, loop = types.SimpleNamespace(settings=settings), types.SimpleNamespace(capacity=100)
     now, busy_until, taken = 0.0, 0.0, []
     pace = step_loop.Pace(run, loop, lambda: now)

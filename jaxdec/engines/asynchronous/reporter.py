@@ -72,7 +72,7 @@ class AsyncReporter(Reporter):
         self.progress.gradients = list(known)
         step = self.progress.total // self._n
         self.step = self.saved = self._cut_at = step
-        self._session.log.take_over(step)
+        self.session.log.take_over(step)
 
     def watch(self) -> None:
         """Logs, evaluates and saves whatever is due. Call it periodically during training."""
@@ -105,7 +105,7 @@ class AsyncReporter(Reporter):
         self._check_shares()
         rates = self.progress.rates()
         return {
-            **self._session.throughput.summary(sum(rates) / self._n),
+            **self.session.throughput.summary(sum(rates) / self._n),
             "bytes_sent_per_node_per_step": self._sent()
             / (self.stopped_at or self._settings.steps),
             "workers": self._n,
@@ -167,9 +167,9 @@ class AsyncReporter(Reporter):
         alive = 1 - len(self._group.lost) / self._n
         rate = alive * tally.batches / max(tally.seconds, 1e-9)
         tally = tally._replace(seconds=tally.seconds / self._n, waited=tally.waited / self._n)
-        speed = self._session.throughput.lap(tally, rate)
+        speed = self.session.throughput.lap(tally, rate)
         speed["averages_per_step"] = float(np.mean([each.averages for each in self._window]))
-        self._session.log.record(step, speed | means(self._window, self._n))
+        self.session.log.record(step, speed | means(self._window, self._n))
         self._window = []
 
     def report(self, parts: Mapping[int, Cut], saves: bool = False) -> None:

@@ -25,7 +25,7 @@ def resolved(config: ConfigDict) -> ConfigDict:
       ConfigError: the preset is unknown, or `config.clock` is invalid.
     """
     config = config.copy_and_resolve_references()
-    preset = config.clock.preset
+    config.clock.method, preset = factories.clock_method(config), config.clock.preset
     if preset is not None:
         check_choice("clock.preset", preset, clock.PRESETS)
         config.update_from_flattened_dict(clock.PRESETS[preset])
@@ -38,6 +38,34 @@ def resolved(config: ConfigDict) -> ConfigDict:
     config.lift, config.wire_compression = "simulate", False
     check_clock(config)
     return config
+
+
+def checked(config: ConfigDict) -> ConfigDict:
+    """Returns a copy of a config with its preset applied.
+
+    Raises:
+      ConfigError: The run cannot train on the virtual clock.
+    """
+    if config.topology.name == factories.FUNCTION:
+        raise ConfigError(
+            "the virtual clock does not support a function as topology; pass its matrices instead"
+        )
+    if not (factor := config.asynchronous.slow_factor) >= 1:
+        raise ConfigError(f"config.asynchronous.slow_factor={factor} must be 1 or more")
+    simulated = resolved(config)
+    for field, needed in (
+        ("engine", simulated.engine),
+        ("lift", "simulate"),
+        ("participation", 1.0),
+        ("weight_nodes", "equal"),
+        ("clock.timing_only", False),
+    ):
+        if config[field] != needed:
+            raise ConfigError(
+                f"config.{field}={config[field]!r} cannot be combined with training on the virtual "
+                f"clock by config.clock.method={config.clock.method!r}; set it to {needed!r}"
+            )
+    return simulated
 
 
 def check_clock(config: ConfigDict) -> None:

@@ -1,14 +1,14 @@
 """Builds the simulation for `config.clock.method`, with or without real training."""
 
 import dataclasses
-import itertools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import jax
 import numpy as np
 from ml_collections import ConfigDict
 
+from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous import build, shardings, shared_data
 from jaxdec.engines.asynchronous.replica import Replica
@@ -33,11 +33,8 @@ from jaxdec.topology import pairs as graph
 from jaxdec.training.build import build as build_run
 from jaxdec.training.configuration import factories
 from jaxdec.training.configuration.settings import AlgorithmSettings
-from jaxdec.training.loop.data_order import DataOrder
 from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
-
-Metrics = dict[str, float]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -47,24 +44,25 @@ class Method:
     Attributes:
       cluster: the simulated cluster.
       events: the gradients in the order in which they are applied. Iterating runs the simulation.
-      state: returns the current state of all workers, or of the parameter server.
+      replicas: the workers' models, or the parameter server's. A synchronous method has none.
       asks: the neighbours that each AD-PSGD worker can ask to average models. Only workers that
         initiate averages have such neighbours. For other training methods, `asks` is empty.
     """
 
     cluster: Cluster
     events: Iterable[Applied]
-    state: Callable[[], TrainState]
+    replicas: Sequence[Replica] = ()
     asks: dict[int, tuple[int, ...]] = dataclasses.field(default_factory=dict)
 
-    @property
-    def mixing(self) -> np.ndarray | None:
-        """The [n, n] mean of the mixing matrices that the simulation has applied so far.
+    def state(self) -> TrainState:
+        """Returns the current state of all `replicas`."""
+        return stacked([replica.model for replica in self.replicas], 0)
 
-        In AD-PSGD, each average between two workers counts as one mixing matrix. For other training
-        methods, the value is None.
-        """
-        return mixing(self.events.meetings) if isinstance(self.events, AdPsgd) else None
+    def save_mixing(self, folder: storage.Path) -> None:
+        """For AD-PSGD, writes mixing.npy: the mean of the matrices of all pairwise averages."""
+        if isinstance(self.events, AdPsgd):
+            with storage.Mirror(folder) as mirror:
+                np.save(mirror.folder / "mixing.npy", mixing(self.events.meetings))
 
     def summary(self) -> dict[str, Any]:
         """Returns the communication statistics of the simulation, such as the bytes sent.
@@ -86,15 +84,14 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
 
     Args:
       config: a validated config.
-      run: the model, data and optimizer to train; None simulates timing only.
+      run: what an asynchronous method trains; None simulates timing only.
       start: the state from which an asynchronous method starts, if not the initial one.
     """
     n, total = config.nodes, config.steps * config.nodes
     cluster = _cluster(config, run)
     name = config.clock.method
     if name in ("allreduce", "dpsgd"):
-        steps = _Steps(config, cluster, run)
-        return Method(cluster, steps, lambda: steps.state)
+        return Method(cluster, _steps(config, cluster))
     replicas: list[Replica] = [TimingOnlyReplica() for _ in range(n)]
     gradient: Gradient = no_gradient
     first = 0 if start is None else int(start.step)
@@ -105,9 +102,6 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
         gradient = _gradient(run, first)
     if name == "parameter_server":
         del replicas[1:]
-
-    def state() -> TrainState:
-        return stacked([replica.model for replica in replicas], 0)
 
     events: Asynchronous
     asks: dict[int, tuple[int, ...]] = {}
@@ -121,7 +115,7 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
         asks, mode = graph.pairs(factories.make_topology(config)).asks, config.asynchronous.mode
         events = AdPsgd(cluster, replicas, gradient, total, asks, mode, config.seed)
     events.start_at(first)
-    return Method(cluster, events, state, asks)
+    return Method(cluster, events, replicas, asks)
 
 
 def _cluster(config: ConfigDict, run: Run | None) -> Cluster:
@@ -163,38 +157,15 @@ def _gradient(run: Run, first: int) -> Gradient:
     return gradient
 
 
-class _Steps:
-    """Runs synchronous training steps, and pairs them with their simulated end times."""
-
-    def __init__(self, config: ConfigDict, cluster: Cluster, run: Run | None):
-        self._n, self._run = cluster.workers, run
-        self._ends: Iterable[Any]
-        if config.clock.method == "allreduce":
-            self._ends = allreduce_ends(cluster, config.steps, config.clock.bucket_bytes)
-        else:
-            algorithm = AlgorithmSettings(config.algorithm.name, {"order": config.algorithm.order})
-            topology = factories.make_topology(config)
-            self._ends = dpsgd_ends(cluster, topology, config.steps, algorithm.waits_for_gradient)
-
-    def __iter__(self) -> Iterator[Applied]:
-        still: Iterator[list[Metrics]] = itertools.repeat([{}] * self._n)
-        steps = still if self._run is None else self._trained(self._run)
-        for ends, metrics in zip(self._ends, steps, strict=False):
-            for worker, seconds in enumerate(np.broadcast_to(ends, self._n).tolist()):
-                yield Applied(worker, seconds, 0, 0, metrics[worker])
-
-    def _trained(self, run: Run) -> Iterator[list[Metrics]]:
-        """Trains, and yields a list of per-worker metrics for each step."""
-        self.state = run.initial_state()
-        train_step = run.train_step()
-        for batch, phase in zip(
-            DataOrder(run).batches(), itertools.cycle(run.phases), strict=False
-        ):
-            self.state, metrics = train_step(
-                self.state, run.placement.put_batch(batch), phase=phase
-            )
-            named = {
-                name.removeprefix("train/").removesuffix("_nodes"): np.asarray(value)
-                for name, value in metrics.items()
-            }
-            yield [{name: value[i] for name, value in named.items()} for i in range(self._n)]
+def _steps(config: ConfigDict, cluster: Cluster) -> Iterator[Applied]:
+    """Yields the times at which the workers end their synchronous steps."""
+    steps: Iterable[Any]
+    if config.clock.method == "allreduce":
+        steps = allreduce_ends(cluster, config.steps, config.clock.bucket_bytes)
+    else:
+        algorithm = AlgorithmSettings(config.algorithm.name, {"order": config.algorithm.order})
+        topology = factories.make_topology(config)
+        steps = dpsgd_ends(cluster, topology, config.steps, algorithm.waits_for_gradient)
+    for ends in steps:
+        for worker, seconds in enumerate(np.broadcast_to(ends, cluster.workers).tolist()):
+            yield Applied(worker, seconds, 0, 0, {})

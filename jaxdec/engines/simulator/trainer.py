@@ -1,4 +1,4 @@
-"""Trains a run of `fit` or `compare` on the virtual clock, with checkpoints and callbacks."""
+"""Trains a run on the virtual clock, with checkpoints and callbacks."""
 
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,14 +16,13 @@ from jaxdec.engines.asynchronous import build, shared_data
 from jaxdec.engines.asynchronous.reporter import means
 from jaxdec.engines.simulator import methods
 from jaxdec.engines.simulator.ad_psgd import AdPsgd, Applied
-from jaxdec.engines.simulator.check import resolved
+from jaxdec.engines.simulator.check import checked
 from jaxdec.engines.simulator.statistics import Throughput
 from jaxdec.engines.simulator.wait_free import WaitFree
 from jaxdec.errors import ConfigError, TrainingInterruptedError
 from jaxdec.training.callbacks import Callback
 from jaxdec.training.checkpointing import restore, stored
 from jaxdec.training.checkpointing.checkpoint import Checkpoints
-from jaxdec.training.configuration import factories
 from jaxdec.training.loop.divergence import Failures
 from jaxdec.training.loop.lifecycle import start_run
 from jaxdec.training.loop.reporter import Reporter
@@ -35,34 +34,6 @@ from jaxdec.training.state import TrainState
 ORIGIN = "origin"  # The folder of a workdir with the state from which a restored run began.
 # These metrics would describe the machine that simulates.
 _OF_REAL_TIME = ("examples_per_second", "tokens_per_second", "mfu", "data_wait")
-
-
-def checked(config: ConfigDict) -> ConfigDict:
-    """Returns a copy of a config with its preset applied.
-
-    Raises:
-      ConfigError: The run cannot train on the virtual clock.
-    """
-    if config.topology.name == factories.FUNCTION:
-        raise ConfigError(
-            "the virtual clock does not support a function as topology; pass its matrices instead"
-        )
-    if not (factor := config.asynchronous.slow_factor) >= 1:
-        raise ConfigError(f"config.asynchronous.slow_factor={factor} must be 1 or more")
-    simulated = resolved(config)
-    for field, needed in (
-        ("engine", simulated.engine),
-        ("lift", "simulate"),
-        ("participation", 1.0),
-        ("weight_nodes", "equal"),
-        ("clock.timing_only", False),
-    ):
-        if config[field] != needed:
-            raise ConfigError(
-                f"config.{field}={config[field]!r} cannot be combined with training on the virtual "
-                f"clock by config.clock.method={config.clock.method!r}; set it to {needed!r}"
-            )
-    return simulated
 
 
 def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:
@@ -92,11 +63,12 @@ def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callbac
                 "steps_per_second": throughput.gradients / config.nodes / throughput.seconds,
                 **measured,
                 **throughput.summary(),
+                "bytes_per_gradient": measured["bytes_sent"] / throughput.gradients,
             }
     return store
 
 
-def checked_steps(
+def _checked_steps(
     method: methods.Method, throughput: Throughput, failures: Failures, first: int, log_every: int
 ) -> Iterator[tuple[int, list[Applied]]]:
     """Runs a simulation from step `first`. Yields each step, and the gradients since the last log.
@@ -117,7 +89,7 @@ def checked_steps(
             window = []
 
 
-def logged(window: Sequence[Applied], workers: int) -> dict[str, Any]:
+def _logged(window: Sequence[Applied], workers: int) -> dict[str, Any]:
     """Returns the training metrics of the gradients since the last log."""
     averages = np.mean([each.own_staleness for each in window])
     return means(window, workers) | {"averages_per_step": averages}
@@ -148,7 +120,8 @@ def _train_synchronous(
 ) -> dict[str, Any]:
     """Runs the usual training loop, whose results do not depend on time, and dates its records."""
     first = 0 if config.restore is None else int(_origin(session).step)
-    steps = throughput.steps(methods.make(config, None).events)
+    method = methods.make(config, None)
+    steps = throughput.steps(method.events)
 
     def seconds_at(step: int) -> float:
         while throughput.gradients < (step - first) * config.nodes:
@@ -161,8 +134,8 @@ def _train_synchronous(
 
     seconds_at(int(session.state.step))  # A resumed run may have nothing left to record.
     session.log.amend = dated
-    sent = spmd.train(session, None)["bytes_sent_per_node_per_step"]
-    return {"bytes_sent_per_node_per_step": sent}
+    sent = spmd.train(session)["bytes_sent_per_node_per_step"]
+    return method.summary() | {"bytes_sent_per_node_per_step": sent}
 
 
 def _train_asynchronous(
@@ -181,7 +154,7 @@ def _train_asynchronous(
     session.log.amend = lambda step, metrics: {**metrics, "virtual_seconds": throughput.seconds}
     size = build.model_bytes(run)  # As in synchronous runs, `clock.model_bytes` only sets times.
     earlier = _earlier_bytes(session, method.events) if resumed == first else 0
-    for step, window in checked_steps(
+    for step, window in _checked_steps(
         method, throughput, reporter.failures, first, config.log_every
     ):
         sent = _bytes(method, throughput, size) / throughput.gradients
@@ -192,8 +165,9 @@ def _train_asynchronous(
             reporter.catch_up(earlier + total)
         elif step > resumed:
             reporter.advance()
+            reporter.check_timer()
             if reporter.due.logs:
-                session.log.record(step, logged(window, n))
+                session.log.record(step, _logged(window, n))
             if reporter.due.saves or reporter.due.evaluates or stops:
                 reporter.save_and_evaluate(_state_of_nodes(method, n, step), earlier + total, stops)
         if stops:
@@ -202,6 +176,8 @@ def _train_asynchronous(
             break
     if not shared_data.rotates(run):
         shared_data.warn_if_unequal(throughput.shares)
+    if session.folder is not None:
+        method.save_mixing(session.folder)
     found = method.summary()
     return found | {
         "averages_per_step": 2 * found.get("exchanges", 0) / throughput.gradients,

@@ -29,7 +29,8 @@ from jaxdec.tools.audit.targets import Target
 from jaxdec.topology import Topology, complete
 from jaxdec.training import peer_step
 from jaxdec.training.build import build
-from jaxdec.training.configuration import automatic, elastic, factories, run_length, spanning
+from jaxdec.training.configuration import automatic, elastic, factories, spanning
+from jaxdec.training.configuration.completion import completed
 from jaxdec.training.configuration.settings import resolve, resolve_mesh
 from jaxdec.training.configuration.variants import with_allreduce
 from jaxdec.training.optimizer.algorithm import Factory
@@ -254,8 +255,7 @@ def build_for(
             f"but in total --target={target.name} has {len(target.devices)}; "
             f"{spans_hosts(config, target) or remedy}"
         )
-    run_length.fit_warmup(config)
-    config = config.copy_and_resolve_references()
+    config = completed(config).copy_and_resolve_references()
     config.lift = "mesh"
     host_of = dict(zip(target.devices, target.hosts, strict=True))
     return build(config, task, optimizer, abstract=True, devices=target.devices, host_of=host_of)

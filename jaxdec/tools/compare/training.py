@@ -130,19 +130,19 @@ def _family(
     name: str, variant: Variant, seeds: Sequence[int], root: storage.Path | None
 ) -> trials.Family:
     """Checks a variant by building one of its runs, and returns those of all seeds and rates."""
-    request = variant.request(seeds[0], variant.rates[0])
-    if engine_table.row(engine := request.config.engine).uses_hub:
+    experiment = variant.experiment(seeds[0], variant.rates[0])
+    if engine_table.row(engine := experiment.config.engine).uses_hub:
         raise ConfigError(
             f"engine={engine!r} trains one shared run, but compare trains many; remove `engine` to "
             "simulate them"
         )
-    with engines.connected(request.config) as processes:
-        example = request.build(processes)
+    with engines.connected(experiment.config) as processes:
+        example = experiment.build(processes)
     if len(seeds) > 1 and example.settings.algorithm.gossips:
-        random_graphs.warn_if_shared(request.config, f"variant {name!r}")
+        random_graphs.warn_if_shared(experiment.config, f"variant {name!r}")
     members = [
         trials.Trial(
-            functools.partial(variant.request, seed, rate),
+            functools.partial(variant.experiment, seed, rate),
             None if root is None else root / workdirs.run_path(str(name), seed, rate),
             rate,
             keeps_result=True,

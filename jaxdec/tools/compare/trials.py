@@ -7,25 +7,24 @@ import functools
 import itertools
 import math
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import jax
-from ml_collections import ConfigDict
 from rich.console import Console
 
 from jaxdec import engines, storage, trainer
 from jaxdec._arrays import tree_bytes
 from jaxdec.errors import TrainingDivergedError
-from jaxdec.tools.compare import together
 from jaxdec.tools.compare.outcome import Outcome
 from jaxdec.training import device_memory
-from jaxdec.training.callbacks import Callback
 from jaxdec.training.configuration import random_graphs
 from jaxdec.training.console import ProgressBar, silenced
-from jaxdec.training.loop import batched, idle_devices, lifecycle
+from jaxdec.training.experiment import Experiment
+from jaxdec.training.loop import batched, idle_devices, lifecycle, lockstep
+from jaxdec.training.loop.reporter import Reporter
 from jaxdec.training.loop.run_context import RunContext, keeping_compiled
 from jaxdec.training.loop.store import Store
-from jaxdec.training.processes import JAX_PROCESSES, Processes
+from jaxdec.training.processes import JAX_PROCESSES
 from jaxdec.training.reporting.metrics import history_of
 from jaxdec.training.results.result import Result
 from jaxdec.training.run import Run
@@ -35,38 +34,26 @@ MAX_RUNS = 32
 MAX_BYTES = 2**28
 
 
-class Request(Protocol):
-    """The description of a run."""
-
-    @property
-    def config(self) -> ConfigDict: ...
-
-    @property
-    def callbacks(self) -> Sequence[Callback]: ...
-
-    def build(
-        self, processes: Processes, folder: storage.Path | None, like: Run | None = None
-    ) -> Run: ...
-
-
 @dataclasses.dataclass(eq=False)
 class Trial:
     """One run, before and after its training.
 
     Attributes:
-      request: Returns the run's description.
+      experiment: Returns the run's description.
       folder: Its workdir, or None if nothing is written.
       rate: Its learning rate, or None if that is not varied.
       keeps_result: Whether to collect the models in `result`.
+      when_built: Is called once the run has been built, and so has imported the user's modules.
       outcome: The run's config and metrics, once it has ended.
       metrics: The names of the metrics that its loss reports, once it has ended.
       result: The result of a run that has finished.
     """
 
-    request: Callable[[], Request]
+    experiment: Callable[[], Experiment]
     folder: storage.Path | None
     rate: float | None
     keeps_result: bool = False
+    when_built: Callable[[], None] = lambda: None
     outcome: Outcome = dataclasses.field(init=False, repr=False)
     metrics: tuple[str, ...] = ()
     result: Result | None = None
@@ -242,11 +229,12 @@ def _divided(wholes: Sequence[_Batch], devices: int) -> list[_Batch]:
 
 
 def _train_alone(trial: Trial) -> None:
-    request = trial.request()
-    with engines.connected(request.config) as processes:
-        run = request.build(processes, trial.folder)
+    experiment = trial.experiment()
+    with engines.connected(experiment.config) as processes:
+        run = experiment.build(processes, trial.folder)
+        trial.when_built()
         try:
-            trial.end(run, engines.train(run, trial.folder, request.callbacks))
+            trial.end(run, engines.train(run, trial.folder, experiment.callbacks))
         except TrainingDivergedError as error:
             trial.end(run, error)
 
@@ -295,12 +283,21 @@ class _Device:
         self._programs = {key: x for key, x in self._programs.items() if x in used}
 
 
+def _reporter(context: RunContext, programs: batched.Programs | None) -> Reporter:
+    """Returns the reporter of a run, which shares what `programs` have compiled and counted."""
+    run = context.run
+    shared = (programs.evaluation(run), programs.sends_like(run)) if programs else ()
+    reporter = Reporter(context, *shared)
+    reporter.catch_up(reporter.sender.bytes_until(reporter.step))
+    return reporter
+
+
 def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -> None:
     """Trains one batch of runs on each device."""
     end = bar.completed + sum(len(batch.trials) * batch.family.steps for _, batch in placed)
     stores: dict[Trial, Store] = {}
     contexts = {}
-    groups: dict[together.Lockstep, list[Trial]] = {}
+    groups: dict[lockstep.Lockstep, list[Trial]] = {}
     with contextlib.ExitStack() as stack:
         for device, batch in placed:
             scope = functools.partial(device.scope, batch.family)
@@ -308,13 +305,14 @@ def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -
                 alike = collections.defaultdict(list)
                 first_with: dict[float | None, Run] = {}  # By the learning rate.
                 for trial in batch.trials:
-                    request = trial.request()
+                    experiment = trial.experiment()
                     like = first_with.get(trial.rate)
-                    run = device.moved(request.build(JAX_PROCESSES, trial.folder, like))
+                    run = device.moved(experiment.build(JAX_PROCESSES, trial.folder, like))
+                    trial.when_built()
                     if not batch.family.code_may_differ:
                         first_with.setdefault(trial.rate, run)
                     stores[trial] = Store(run, trial.folder)
-                    starting = lifecycle.start_run(stores[trial], request.callbacks)
+                    starting = lifecycle.start_run(stores[trial], experiment.callbacks)
                     if context := stack.enter_context(starting):
                         contexts[trial] = context
                         # A kill can leave runs at different steps.
@@ -326,13 +324,10 @@ def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -
                 for (programs, _), trials in alike.items():
                     members = [contexts[trial] for trial in trials]
                     rates = [trial.rate or 0.0 for trial in trials]
-                    groups[together.Lockstep(members, rates, programs, scope)] = trials
-
-        def after_step(count: int) -> bool:
-            bar.advance(count)
-            return any(context.terminated.is_set() for context in contexts.values())
-
-        together.train_all(list(groups), after_step)
+                    reporters = [_reporter(context, programs) for context in members]
+                    stepper = batched.BatchedRuns(members, rates, programs)
+                    groups[lockstep.Lockstep(reporters, stepper, scope)] = trials
+        lockstep.train(list(groups), bar.advance)
         endings = itertools.chain.from_iterable(group.endings() for group in groups)
         for trial, ending in zip(itertools.chain(*groups.values()), endings, strict=True):
             if isinstance(ending, TrainingDivergedError):

@@ -18,6 +18,7 @@ from jaxdec.errors import ConfigError, warn
 from jaxdec.models import builders
 from jaxdec.training import arguments
 from jaxdec.training.configuration.defaults import default_config
+from jaxdec.training.experiment import Experiment
 from jaxdec.training.loop import batched
 from jaxdec.training.run import Run
 
@@ -57,7 +58,7 @@ class Variant:
         self.builds_model = builders.is_builder(given["model"])
         self._arguments = given
 
-    def request(self, seed: int, rate: Any) -> arguments.Request:
+    def experiment(self, seed: int, rate: Any) -> Experiment:
         """Returns the parsed `fit` arguments of the run with this seed and learning rate."""
         given = self._arguments | {
             name: _rewound(self._arguments[name]) for name in ("train", "test")
@@ -82,7 +83,7 @@ class Variant:
             return batched.named_at_rate(run)
 
         def algorithm(rate: Any) -> Any:
-            return dataclasses.replace(run.algorithm, own=self.request(0, rate).own)
+            return dataclasses.replace(run.algorithm, own=self.experiment(0, rate).optimizer)
 
         def try_update(rate: jax.Array) -> None:
             algorithm(rate).trace(run.gossip, run.model.params, 0)

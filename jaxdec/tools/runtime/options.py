@@ -30,6 +30,7 @@ from jaxdec.tools.runtime.profile import ENGINES, Profile
 from jaxdec.topology import Topology
 from jaxdec.training.build import make_algorithm, objective_of
 from jaxdec.training.configuration import automatic, communication, factories, variants
+from jaxdec.training.configuration.completion import changed
 from jaxdec.training.configuration.settings import resolve, resolve_mesh, resolve_outer
 from jaxdec.training.configuration.validate import check_references, instability, outer_instability
 from jaxdec.training.optimizer import hierarchy
@@ -475,9 +476,7 @@ def options(
                 name = _name(placed, network)
                 label = f"{name}, H={sync.every}, delay={sync.delay}, {dtype or load.plain}"
                 outer = {"delay": sync.delay, "fragments": sync.fragments}
-                paced = variants.changed(
-                    variant, local_steps=sync.every, wire_dtype=dtype, outer=outer
-                )
+                paced = changed(variant, local_steps=sync.every, wire_dtype=dtype, outer=outer)
                 found.append(
                     option(label, placed, overlap, paced, problem, choice in own, wire, sync)
                 )

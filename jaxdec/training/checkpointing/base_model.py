@@ -56,8 +56,6 @@ def pinned(config: ConfigDict, folder: storage.Path | None) -> ConfigDict:
     Without a revision, a run keeps that of its workdir `folder` or of the run that it restores, so
     that it still resumes after the model has been updated on the Hub.
     """
-    if "model" not in config or "task" not in config:  # Validation reports that.
-        return config
     name, revision = config.model.pretrained, config.model.revision
     if name is None:
         return config

@@ -25,12 +25,12 @@ from jaxdec.data.parallel_text.translation import PairsDataset
 from jaxdec.data.sources import UserData
 from jaxdec.data.text import token_files
 from jaxdec.data.vision import imagenet
-from jaxdec.distributed import launchers
+from jaxdec.distributed import engine_table, launchers
 from jaxdec.errors import ConfigError
 from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.topology import Topology, functions, serialization
 from jaxdec.topology.redraw import Redrawn
-from jaxdec.training.configuration import random_graphs, run_length, stable_graphs
+from jaxdec.training.configuration import random_graphs, stable_graphs
 from jaxdec.training.tasks import task
 
 MODES = ("train", "evaluate")
@@ -69,6 +69,15 @@ def as_config_error() -> Iterator[None]:
         raise
     except ValueError as error:
         raise ConfigError(f"config: {error}") from error
+
+
+def clock_method(config: ConfigDict) -> str:
+    """Returns the method on the virtual clock, which by default follows engine and algorithm."""
+    if config.clock.method is not None:
+        return config.clock.method
+    if engine_table.row(config.engine).has_workers:
+        return "ad_psgd"
+    return "allreduce" if config.algorithm.name in ALL_REDUCING else "dpsgd"
 
 
 def make_topology(config: ConfigDict, graph: Topology | None = None) -> Topology:
@@ -165,7 +174,6 @@ def make_schedule(config: ConfigDict, peak: float | None = None) -> optax.Schedu
       config: The run's config.
       peak: The peak rate γ. Defaults to `config.algorithm.learning_rate`.
     """
-    run_length.fit_warmup(config)
     fields = config.schedule
     peak = config.algorithm.learning_rate if peak is None else peak
     warmup = fields.warmup_steps

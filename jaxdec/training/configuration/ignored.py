@@ -41,7 +41,7 @@ def _unread(settings: Settings) -> Iterator[tuple[list[str], str]]:
     if not engine.is_one_program:
         lift = ["lift"] if settings.config.lift == "mesh" else []
         yield [*lift, "vmapped"], "remove it, or use engine='spmd'"
-    if clock.enabled or not engine.is_one_program:
+    if not (clock.enabled or engine.is_one_program):
         remedy = "outer.checkpoint_minutes" if engine.uses_hub else "checkpoint_every"
         yield ["checkpoint_minutes"], f"use {remedy}"
 

@@ -33,17 +33,18 @@ class Warmup(FieldReference):
 
 
 def warmup(config: ConfigDict, steps: int) -> FieldReference:
-    """Returns `steps`, or after `fit_warmup` a tenth of a run that would end within them."""
+    """Returns `steps`, or in a `completed` config a tenth of a run that ends within them."""
     return Warmup(steps, op=types.SimpleNamespace(fn=_warmup, args=[config.get_ref("steps")]))
 
 
-def fit_warmup(config: ConfigDict) -> None:
-    """Lets a recipe's warm-up follow `config.steps`, once the user has handed the config over."""
-    field = fields.flat(config).get("schedule.warmup_steps")
+def open_warmups(config: ConfigDict) -> list[Warmup]:
+    """Returns the references in a config's warm-up that do not follow `config.steps` yet."""
+    field, found = fields.flat(config).get("schedule.warmup_steps"), []
     while isinstance(field, FieldReference):
-        if isinstance(field, Warmup):
-            field.fits_run = True
+        if isinstance(field, Warmup) and not field.fits_run:
+            found.append(field)
         field = field._value
+    return found
 
 
 def schedule(config: ConfigDict, name: str) -> FieldReference:

@@ -20,6 +20,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, momentum
 from jaxdec.topology import Topology, blocks, changing, functions
 from jaxdec.training.configuration import automatic, factories, random_graphs
+from jaxdec.training.configuration.completion import completed, frozen
 from jaxdec.training.tasks import task
 from jaxdec.xla import passes
 
@@ -170,7 +171,7 @@ class Settings:
     Attributes have the names of the corresponding config fields. `lift` says where the nodes run:
     on separate devices ("mesh") or all on one device ("simulate"). If `config.lift` is "auto", the
     attribute holds the mode that was chosen, and likewise `mesh` if the run chooses hierarchical
-    gossip. Once a run is built, its config is only saved and compared with saved ones.
+    gossip. `config` is frozen, and has the fields from which nothing is derived.
     """
 
     engine: str
@@ -368,6 +369,7 @@ def resolve(
     Raises:
       ConfigError: The topology or the mesh sizes are invalid.
     """
+    config = completed(config)
     if callable(topology):
         return _with_function(resolve(config), topology)
     is_redrawn = topology is None and random_graphs.redraw(config) == "step"
@@ -375,7 +377,7 @@ def resolve(
     mesh, algorithm, workers = resolve_mesh(config), config.algorithm, config.asynchronous
     open_config = config if automatic.is_open(config) else None
     with factories.as_config_error():
-        config = automatic.settled(config)
+        config = frozen(automatic.settled(config))
         schedule = factories.make_schedule(config)
         every, outer = config.local_steps, config.outer
         sync = None if every is None else SyncSchedule(every, outer.delay, outer.fragments)

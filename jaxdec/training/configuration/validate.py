@@ -10,7 +10,6 @@ import itertools
 import math
 import operator
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
 from typing import Any
 
 import jax
@@ -27,7 +26,8 @@ from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.topology import pairs as graph
 from jaxdec.topology.core import GIVEN_TOLERANCE, MAX_DENSE_NODES, check_neighbours
 from jaxdec.topology.spectrum import DENSE
-from jaxdec.training.configuration import communication, factories, run_length, sharing, spanning
+from jaxdec.training.configuration import communication, factories, sharing, spanning
+from jaxdec.training.configuration.completion import completed
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.configuration.settings import (
     BuiltinData,
@@ -81,21 +81,6 @@ _OPTIONAL = (
     "skip_batches",
     "gossip_momentum",
 )
-
-
-@contextmanager
-def _reporting_missing_fields() -> Iterator[None]:
-    """Converts an access to a missing config field into a `ConfigError` that names it."""
-    try:
-        yield
-    except (AttributeError, KeyError) as error:
-        missing = error.args[0] if isinstance(error, AttributeError) else error
-        if not isinstance(missing, KeyError):
-            raise
-        raise ConfigError(
-            f"config lacks the field {missing}; start from jaxdec.default_config() and override "
-            "the fields that you need"
-        ) from error
 
 
 def check_data(config: ConfigDict, dataset: UserData) -> None:
@@ -158,7 +143,6 @@ def _product(mesh: MeshSettings, axes: Sequence[str] = ("data", "model")) -> str
     return "".join(f" × config.mesh.{a}={mesh.sizes[a]}" for a in axes if mesh.sizes[a] > 1)
 
 
-@_reporting_missing_fields()
 def validate(
     config: ConfigDict,
     *,
@@ -169,7 +153,7 @@ def validate(
     """Validates a config, and converts it to typed `Settings`.
 
     Args:
-      config: A complete config.
+      config: The config.
       abstract: Whether to use only the shapes of the dataset, whose files then need not exist.
       devices: The devices available for a mesh. Defaults to `jax.devices()`.
       graphs: The topology, if it is a function of the step.
@@ -180,8 +164,7 @@ def validate(
     Raises:
       ConfigError: The config is invalid.
     """
-    repeat_registrations(config)
-    run_length.fit_warmup(config)
+    repeat_registrations(config := completed(config))
     _check_fields(config)
     if config.topology.name == factories.FUNCTION and graphs is None:
         raise ConfigError(

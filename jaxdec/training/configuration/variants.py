@@ -14,19 +14,12 @@ from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import momentum
 from jaxdec.training.configuration import communication, validate
+from jaxdec.training.configuration.completion import changed
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.configuration.settings import resolve
 
 _COMMON = ("learning_rate", "weight_decay", "l2", "decay", "clip_norm")
 GOSSIP_MOMENTUM = 0.95
-
-
-def changed(config: ConfigDict, **fields: Any) -> ConfigDict:
-    """Returns a copy with other values. Fields that were linked to these keep theirs."""
-    config = config.copy_and_resolve_references()
-    with config.ignore_type():  # The value "auto" of `local_steps` has a type of its own.
-        config.update(fields)
-    return config
 
 
 def resized(config: ConfigDict, nodes: int) -> ConfigDict:

@@ -21,6 +21,7 @@ from jaxdec.data.streams import Stream
 from jaxdec.training import device_memory
 from jaxdec.training.evaluation.evaluate import Evaluation
 from jaxdec.training.loop import step_loop
+from jaxdec.training.loop.run_context import RunContext
 from jaxdec.training.run import Run
 from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.step import make_node_step
@@ -224,7 +225,7 @@ class Programs:
 
 
 class BatchedRuns:
-    """Trains several runs with one compiled step.
+    """The `lockstep.Stepper` of several runs with one compiled step.
 
     For a small model, the step is vectorized over nodes and over runs with `jax.vmap`. For a model
     so large that its nodes are computed one at a time, the runs also take turns. So do runs whose
@@ -233,29 +234,31 @@ class BatchedRuns:
     share the cores.
 
     Args:
-      runs: Simulated runs with the same model structure, loss and topology.
-      states: Each run's current state.
+      contexts: Simulated runs with the same model structure, loss and topology, and their states.
       rates: Each run's learning rate.
-      optimizer: Creates the optimizer for one of `rates`. Pass `Programs` instead to reuse what
-        other runs have compiled, or None to let each run compile its own step.
-
-    Attributes:
-      loop: The loop that `steps` calls, or None if only `step` can be used.
+      programs: The jitted functions that the runs share, or None if each compiles its own.
     """
 
+    note = None
+
     def __init__(
-        self,
-        runs: Sequence[Run],
-        states: Sequence[TrainState],
-        rates: Sequence[float],
-        optimizer: AtRate | Programs | None,
+        self, contexts: Sequence[RunContext], rates: Sequence[float], programs: Programs | None
     ):
-        self._states: Any = list(states)
+        runs = [context.run for context in contexts]
+        self._states: Any = [context.state for context in contexts]
         self._count = len(runs)
         self._phases = runs[0].phases
-        self._step_all = None
+        self._step_all: Callable[..., Any] | None = None
         self.loop: step_loop.StepLoop | None = None
-        if optimizer is None or not all(map(_can_share_step, runs)):
+        self._choose_step(runs, rates, programs)
+        self._loaders = _loaders(contexts, self.loop)
+        self.next_count = step_loop.Pace(runs[0], self.loop).next_count
+
+    def _choose_step(
+        self, runs: Sequence[Run], rates: Sequence[float], programs: Programs | None
+    ) -> None:
+        states = self._states
+        if programs is None or not all(map(_can_share_step, runs)):
             steps = [run.train_step() for run in runs]
             self._steps: list[Callable[..., Any]] = list(steps)
             self._others: list[tuple[Any, ...]] = [(step.placed_frozen,) for step in steps]
@@ -264,7 +267,6 @@ class BatchedRuns:
                 self.loop = step_loop.StepLoop(lifted, runs[0])
             return
         first = runs[0]
-        programs = optimizer if isinstance(optimizer, Programs) else Programs(first, optimizer)
         is_shared = _have_same_frozen(runs)
         frozen = [jax.device_put(x.model.frozen) for x in (runs[:1] if is_shared else runs)]
         own = [_rate_and_seed(run, rate) for run, rate in zip(runs, rates, strict=True)]
@@ -291,55 +293,65 @@ class BatchedRuns:
         else:
             self._steps = [_bound(one, *others) for others in self._others]
 
-    def step(self, batches: Sequence[data.Batch | None], phase: int) -> dict[str, jax.Array]:
-        """Trains each run on its batch, and returns the metrics with shape [runs, nodes].
+    def phase(self, step: int) -> int:
+        return 0 if self.loop else self._phases[step % len(self._phases)]
 
-        `phase` selects the step's mixing matrix. A run that has ended gets None as its batch. Its
-        metrics and its state mean nothing from then on, but a state taken earlier stays valid.
-        """
+    def load(self, run: int, step: int, count: int) -> data.Batch:
+        return self._loaders[run](step, count)
+
+    def load_ahead(self, step: int, count: int) -> None:
+        """Does nothing, because the runs keep the cores busy."""
+
+    def put(self, batches: data.Batch) -> data.Batch:
+        return batches
+
+    def __call__(self, batches: Mapping[int, data.Batch], step: int) -> Any:
+        """Trains the runs in `batches`. The states of the others mean nothing from then on."""
+        phase = self.phase(step)
         if self._step_all is not None:
-            # Such a run stays in the batch, which is cheaper than compiling a smaller one.
-            filler = next(batch for batch in batches if batch is not None)
-            filled = self._padded([filler if batch is None else batch for batch in batches])
+            # A run that has ended stays in the batch, which is cheaper than compiling another.
+            filler = next(iter(batches.values()))
+            filled = self._padded([batches.get(i, filler) for i in range(self._count)])
             batch = jax.tree.map(lambda *leaves: np.stack(leaves), *filled)
             self._states, stacked = self._step_all(self._states, batch, phase=phase)
             return stacked
+        if self.loop:
+            calls = [(self._states[i], own, *self._others[i]) for i, own in batches.items()]
+            results = self.loop.of_runs(calls)
+        else:
+            results = [self._steps[i](self._states[i], x, phase=phase) for i, x in batches.items()]
         metrics = {}
-        for i, batch in enumerate(batches):
-            if batch is not None:
-                self._states[i], metrics[i] = self._steps[i](self._states[i], batch, phase=phase)
-        filler = next(iter(metrics.values()))
-        return _stack([metrics.get(i, filler) for i in range(len(batches))])
-
-    def steps(self, batches: Mapping[int, data.Batch]) -> dict[int, step_loop.Metrics]:
-        """Calls `loop` for each run whose index is in `batches`, and returns their metrics."""
-        assert self.loop is not None
-        calls = [(self._states[i], own, *self._others[i]) for i, own in batches.items()]
-        metrics = {}
-        for i, results in zip(batches, self.loop.of_runs(calls), strict=True):
-            self._states[i], metrics[i] = results
+        for i, result in zip(batches, results, strict=True):
+            self._states[i], metrics[i] = result
         return metrics
 
-    def phase(self, step: int) -> int:
-        """Returns which compiled program a call at `step` runs."""
-        return 0 if self.loop else self._phases[step % len(self._phases)]
+    def metrics(self, result: Any) -> Mapping[int, step_loop.Metrics]:
+        result = jax.device_get(result)
+        if self._step_all is None:
+            return result
+        return {i: {name: x[i] for name, x in result.items()} for i in range(self._count)}
 
-    def __call__(self, batches: Mapping[int, data.Batch], step: int) -> Any:
-        """Trains the runs whose indices are in `batches`. See `metrics_of` for the result."""
-        if self.loop:
-            return self.steps(batches)
-        return self.step([batches.get(i) for i in range(self._count)], self.phase(step))
-
-    def metrics_of(self, index: int, result: Any) -> step_loop.Metrics:
-        """Returns one run's metrics from the result of a call."""
-        return result[index] if self.loop else {name: x[index] for name, x in result.items()}
-
-    def state(self, index: int) -> TrainState:
-        """Returns one run's current state. Its next step may delete these arrays by donation."""
-        return self._states[index] if self._step_all is None else _select(self._states, index)
+    def state(self, run: int) -> TrainState:
+        return self._states[run] if self._step_all is None else _select(self._states, run)
 
     def _padded(self, values: Sequence[Any]) -> list[Any]:
         return [*values, *[values[-1]] * (self._width - len(values))]
+
+
+def _loaders(
+    contexts: Sequence[RunContext], loop: step_loop.StepLoop | None
+) -> list[step_loop.Loader]:
+    """Returns each run's loader. Runs with the same data and seed load their batches only once."""
+    shared: dict[tuple[Any, ...], step_loop.Loader] = {}
+    loaders = []
+    for context in contexts:
+        run = context.run
+        key = id(run.task.train), run.settings.seed, run.settings.skip_batches, context.position
+        if key not in shared:
+            loader = step_loop.loader(run, int(context.state.step), loop, context.position)
+            shared[key] = functools.lru_cache(1)(loader)
+        loaders.append(shared[key])
+    return loaders
 
 
 def _bound(step: Callable[..., Any], frozen: PyTree, own: PyTree) -> Callable[..., Any]:

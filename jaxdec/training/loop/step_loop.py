@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -18,7 +18,7 @@ from jaxdec.training import device_memory
 from jaxdec.training.loop.data_order import DataOrder, Position
 from jaxdec.training.loop.reporter import intervals
 from jaxdec.training.loop.run_context import RunContext
-from jaxdec.training.run import Run, TrainStep
+from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 from jaxdec.xla import footprint
 from jaxdec.xla.dispatch import Lifted
@@ -214,62 +214,47 @@ class Pace:
         return self._latest
 
 
-class Runner:
-    """Trains a run with one step per call. `runner_for` chooses between this and a loop.
+class SingleRun:
+    """The `lockstep.Stepper` of one run. `loop` is the result of `check_memory`, if that ran."""
 
-    Attributes:
-      load: Loads the batches of a call, given its first step and their number.
-      next_count: Returns the number of steps for a call that begins at a given step.
-    """
+    def __init__(self, context: RunContext, loop: StepLoop | None = None):
+        run, state = context.run, context.state
+        self._run, self._step = run, run.train_step()
+        if loop is None and suits(run, self._step.lifted, state, self._step.placed_frozen):
+            loop = StepLoop(self._step.lifted, run)
+            loop.prepare(state, self._step.placed_frozen)
+        self.loop = loop
+        self._state: Any = self._step.pack(state)
+        self._load = loader(run, int(state.step), loop, context.position)
+        self.next_count = Pace(run, loop).next_count
 
-    def __init__(self, run: Run, step: TrainStep, load: Loader, pace: Pace):
-        self._run = run
-        self._step = step
-        self.load = load
-        self.next_count = pace.next_count
-
-    def phase(self, step: int) -> int:
-        """Returns which compiled program a call at `step` runs."""
-        return self._run.phases[step % len(self._run.phases)]
-
-    def put(self, batches: data.Batch) -> data.Batch:
-        """Moves the result of `load` to where a call needs it."""
-        return self._run.put_batch(batches)
-
-    def load_ahead(self, step: int, count: int) -> None:
-        """Prepares a likely call of `load`. Single batches are prefetched anyway."""
-
-    def __call__(self, state: Any, batches: data.Batch, step: int) -> Any:
-        """Starts the steps of `batches`, and returns the new packed state and the metrics."""
-        return self._step(state, batches, phase=self.phase(step))
-
-
-class _LoopRunner(Runner):
-    def __init__(self, run: Run, step: TrainStep, load: Loader, loop: StepLoop):
-        super().__init__(run, step, load, Pace(run, loop))
-        self._loop = loop
+    @property
+    def note(self) -> str | None:
+        return self._step.note
 
     def phase(self, step: int) -> int:
-        return 0
+        return 0 if self.loop else self._run.phases[step % len(self._run.phases)]
 
-    def put(self, batches: data.Batch) -> data.Batch:
-        return batches
+    def load(self, run: int, step: int, count: int) -> data.Batch:
+        return self._load(step, count)
 
     def load_ahead(self, step: int, count: int) -> None:
-        with contextlib.suppress(ConfigError):  # The call itself reports bad data.
-            self.load(step, count)
+        if self.loop:  # Single batches are prefetched anyway.
+            with contextlib.suppress(ConfigError):  # The call itself reports bad data.
+                self._load(step, count)
 
-    def __call__(self, state: TrainState, batches: data.Batch, step: int) -> Any:
-        return self._loop(state, batches, self._step.placed_frozen)
+    def put(self, batches: data.Batch) -> data.Batch:
+        return batches if self.loop else self._run.put_batch(batches)
 
+    def __call__(self, batches: Mapping[int, data.Batch], step: int) -> Metrics:
+        if self.loop:
+            self._state, metrics = self.loop(self._state, batches[0], self._step.placed_frozen)
+        else:
+            self._state, metrics = self._step(self._state, batches[0], phase=self.phase(step))
+        return metrics
 
-def runner_for(context: RunContext, step: TrainStep, loop: StepLoop | None = None) -> Runner:
-    """Returns the quicker way to take a run's steps. `loop` is the result of `check_memory`."""
-    run, state = context.run, context.state
-    if loop is None and suits(run, step.lifted, state, step.placed_frozen):
-        loop = StepLoop(step.lifted, run)
-        loop.prepare(state, step.placed_frozen)
-    load = loader(run, int(state.step), loop, context.position)
-    if loop is None:
-        return Runner(run, step, load, Pace(run, None))
-    return _LoopRunner(run, step, load, loop)
+    def metrics(self, result: Metrics) -> dict[int, Metrics]:
+        return {0: result}
+
+    def state(self, run: int) -> TrainState:
+        return self._step.unpack(self._state)

@@ -110,6 +110,23 @@ def record_file(config: ConfigDict, path: str) -> None:
     trust_code(config)
 
 
+def lacks_source(config: ConfigDict) -> bool:
+    """Returns whether the user has named a file in `config.task`, which has not been read yet."""
+    return config.task.file not in (None, OBJECTS) and config.task.source is None
+
+
+def read_source(config: ConfigDict) -> None:
+    """Stores the source of the file that the user has named in `config.task`."""
+    path = config.task.file
+    try:
+        config.task.source = read(path)
+    except OSError as error:
+        raise ConfigError(
+            f"config.task.file={path}: {error.strerror}; use a file that defines task(config)"
+        ) from error
+    trust_code(config)
+
+
 def trust_code(config: ConfigDict) -> None:
     """Allows the source in `config.task` to be executed, also by this user's later processes."""
     if config.task.source is not None:
@@ -130,7 +147,7 @@ def repeat_registrations(config: ConfigDict) -> None:
 
 
 def load(config: ConfigDict) -> Task:
-    """Executes the file in `config.task`, and returns the result of its `task(config)`.
+    """Executes the source in `config.task`, and returns the result of its `task(config)`.
 
     Raises:
       ConfigError: The source is not trusted, it or its `task` function fails, or that does not
@@ -142,14 +159,6 @@ def load(config: ConfigDict) -> Task:
             "this run was trained by jaxdec.fit, and no file defines its model; call "
             "jaxdec.load(workdir, model=...), or define task(config) in a config file"
         )
-    if config.task.source is None:
-        try:
-            config.task.source = read(path)
-        except OSError as error:
-            raise ConfigError(
-                f"config.task.file={path}: {error.strerror}; use a file that defines task(config)"
-            ) from error
-        trust_code(config)
     make = getattr(_execute_stored(config), "task", None)
     if make is None:
         raise ConfigError(
@@ -183,7 +192,8 @@ def _execute_stored(config: ConfigDict) -> types.ModuleType:
 
 
 def _as_written(config: ConfigDict) -> ConfigDict:
-    """Returns the config with the user's fields of `SHADOWED` in the place of jaxdec's."""
+    """Returns a copy with the user's fields of `SHADOWED` in the place of jaxdec's."""
+    config = config.copy_and_resolve_references()
     if SHADOWED not in config:
         return config
     fields = {**config}

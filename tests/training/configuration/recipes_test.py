@@ -16,7 +16,8 @@ from jaxdec.data.parallel_text.translation import END, PairsDataset, SentencePai
 from jaxdec.errors import ConfigError
 from jaxdec.tools import sweep as sweeps
 from jaxdec.training.build import build
-from jaxdec.training.configuration import factories, run_length, settings, validate
+from jaxdec.training.configuration import factories, settings, validate
+from jaxdec.training.configuration.completion import completed
 from jaxdec.training.loop import lifecycle
 from tests import ROOT
 from tests.support import papers, runs, tiny_llama
@@ -421,7 +422,7 @@ def test_every_field_of_every_name_is_in_the_default_config(section, table, give
 @pytest.mark.parametrize("case", CASES, ids=":".join)
 def test_a_recipe_takes_any_number_of_steps(case):
     config = _config(*case)
-    run_length.fit_warmup(config)
+    config = completed(config)
     for config.steps in (*range(1, 200), 2000, 2001, 4000):
         validate._check_fields(config)
 

@@ -7,6 +7,7 @@ import pytest
 import jaxdec
 from jaxdec.tools import token_cost, verdict
 from jaxdec.training.configuration import variants
+from jaxdec.training.configuration.completion import changed
 from jaxdec.training.configuration.settings import resolve
 
 COMPRESSOR = {"consensus_rate": 0.5, "compressor": "top_k", "keep": 1.0}
@@ -14,7 +15,7 @@ COMPRESSOR = {"consensus_rate": 0.5, "compressor": "top_k", "keep": 1.0}
 
 def config_of(algorithm, **fields):
     fields = {"nodes": 4, "steps": 5000, "schedule": {"warmup_steps": 10}} | fields
-    return variants.changed(jaxdec.default_config(), algorithm=algorithm, **fields)
+    return changed(jaxdec.default_config(), algorithm=algorithm, **fields)
 
 
 def late_step(config):
