@@ -111,27 +111,27 @@ def build(fields: dict[str, Any]) -> runs.Run:
         | fields
     )
     run = runs.build(config, abstract=True)
-    model = models.take_apart(factories.make_model(config, run.dataset))
-    return dataclasses.replace(run, objective=dataclasses.replace(run.objective, pure=model))
+    model = models.take_apart(factories.make_model(config, run.data.dataset))
+    return run.with_program(objective=dataclasses.replace(run.program.objective, pure=model))
 
 
 def stepper(run: runs.Run) -> Callable[[], float]:
     """Returns a function that runs one topology period and returns the seconds per step."""
-    step, state = run.train_step(), run.initial_state()
+    step, state = run.program.train_step(), run.program.initial_state()
     rng = np.random.default_rng(0)
 
     def tokens(like: Any) -> np.ndarray:
         return rng.integers(0, run.config.data.vocabulary, like.shape).astype(like.dtype)
 
-    batch = run.placement.put(jax.tree.map(tokens, run.abstract_batch()))
+    batch = run.program.placement.put(jax.tree.map(tokens, run.program.abstract_batch()))
 
     def take() -> float:
         nonlocal state
         start = time.perf_counter()
-        for phase in run.phases:
+        for phase in run.program.phases:
             state, metrics = step(state, batch, phase=phase)
         jax.block_until_ready(metrics)
-        return (time.perf_counter() - start) / len(run.phases)
+        return (time.perf_counter() - start) / len(run.program.phases)
 
     take()
     return take
@@ -157,7 +157,7 @@ def throughput(nodes: int, windows: int, small: bool, lift: str = "simulate") ->
     tokens = nodes * windows * built["gossip"].config.data.context
     medians = {name: median_seconds(run) for name, run in built.items()}
     medians["one after another"] = nodes * medians.pop("one node")
-    leaves = jax.tree.leaves(built["gossip"].model.params)
+    leaves = jax.tree.leaves(built["gossip"].program.model.params)
     return {
         "nodes": nodes,
         "lift": lift,

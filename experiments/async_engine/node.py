@@ -240,8 +240,8 @@ def in_lock_step(args: argparse.Namespace, found: world.World) -> list[Report]:
     config.algorithm.name, config.algorithm.optimizer = "allreduce", "momentum"
     config.model.hidden = (800,) * (args.rows // 640 + 1)
     run = build(config)
-    params = run.model.params
-    stepper, rounds = steps.stepper(run, found.rank, params, run.tx.init(params))
+    params = run.program.model.params
+    stepper, rounds = steps.stepper(run.program, found.rank, params, run.program.tx.init(params))
     factor = args.factor if found.rank == args.slow else 1.0
     grads = jax.tree.map(jnp.zeros_like, params)
     ends: list[float] = []

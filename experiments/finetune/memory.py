@@ -80,18 +80,19 @@ def _simulated(config: Any, target: targets.Target, phases: list[int]) -> memory
 
     sharding = jax.sharding.SingleDeviceSharding(target.devices[0])
     state, batch = jax.tree.map(
-        lambda x: x.update(sharding=sharding), (run.abstract_state(), run.abstract_batch())
+        lambda x: x.update(sharding=sharding),
+        (run.program.abstract_state(), run.program.abstract_batch()),
     )
 
     def buffers(lowered: jax.stages.Lowered) -> dict[str, int]:
         return memory.buffers(lowered.compile(AHEAD_OF_TIME["cuda"]))
 
-    steps = [run.train_step().lower(state, batch, phase=phase) for phase in phases]
-    test = jax.tree.map(lambda x: x.update(shape=(run.eval_rows, *x.shape[2:])), batch)
-    lowered = run.evaluation().lower(state.params, state.statistics, test)
+    steps = [run.program.train_step().lower(state, batch, phase=phase) for phase in phases]
+    test = jax.tree.map(lambda x: x.update(shape=(run.evaluator.rows, *x.shape[2:])), batch)
+    lowered = run.evaluator.create().lower(state.params, state.statistics, test)
     evaluations = lowered["mean model"], lowered["node scores"]  # Scoring the mean takes less.
     steps = [*map(buffers, steps)]
-    return memory.summarize(run, target, steps, steps, [*map(buffers, evaluations)])
+    return memory.summarize(run.evaluator, target, steps, steps, [*map(buffers, evaluations)])
 
 
 def tables() -> dict[str, str]:

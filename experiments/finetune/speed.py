@@ -50,11 +50,11 @@ def _jaxdec(rows: dict[str, np.ndarray], line: dict[str, Any]) -> Step:
     fields = dict(nodes=1, batch_size=SHAPES[rows["inputs"].shape[1]][0])
     config, optimizer = arguments.make_config(optax.adam(RATE), fields)
     run = build(config, jaxdec.Task(model, jaxdec.make_loss(), rows), optimizer)
-    train_step, state = run.train_step(), run.initial_state()
+    train_step, state = run.program.train_step(), run.program.initial_state()
 
     def step(batch: dict[str, np.ndarray]) -> float:
         nonlocal state
-        placed = run.placement.put_batch({name: x[np.newaxis] for name, x in batch.items()})
+        placed = run.program.placement.put_batch({name: x[np.newaxis] for name, x in batch.items()})
         state, metrics = jax.block_until_ready(train_step(state, placed, phase=0))
         return float(metrics["train/loss_nodes"][0])
 

@@ -47,9 +47,9 @@ def main() -> None:
         assert found is not None
         config = config_of(args, found.size)
         run = build(config)
-        steps = Engine(found, run).time_steps(WARM, lambda step: args.sleep)
+        steps = Engine(found, run.program, run.data).time_steps(WARM, lambda step: args.sleep)
         if found.rank == 0:
-            size = sum(x.nbytes for x in jax.tree.leaves(run.model.params))
+            size = sum(x.nbytes for x in jax.tree.leaves(run.program.model.params))
             print(json.dumps({"seconds": sum(steps).tolist(), "model_bytes": size}), flush=True)
 
 

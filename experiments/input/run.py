@@ -63,7 +63,7 @@ def measure(workers: str, folder: str) -> dict[str, float]:
     config.batch_size = IMAGES
     config.data.update(data_dir=folder, workers=int(workers))
     config.model.update(depth=18, width=4)
-    batches = build(config, lazy=True).batches()
+    batches = build(config, lazy=True).data.batches()
     for _ in range(WARM_BATCHES):
         next(batches)
     began, cpu = time.perf_counter(), time.process_time()

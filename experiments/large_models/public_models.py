@@ -56,7 +56,7 @@ def measure(name: str) -> dict[str, Any]:
     run = build(config, jaxdec.Task(params, loss, batch, batch), optimizer)
     step, *evaluation = (
         lowered.compile().memory_analysis().temp_size_in_bytes
-        for lowered in (run.lower(0), *run.lower_evaluation().values())
+        for lowered in (run.program.lower(0), *run.evaluator.lower().values())
     )
 
     trained = jaxdec.fit(params, loss, train=batch, optimizer=optax.sgd(1.0), **fields).model

@@ -96,9 +96,9 @@ def job(folder: pathlib.Path, nodes: int, width: int, measure: Measure) -> None:
     config.eval_batch, config.task.file = 32, OBJECTS
     run = build(config, jaxdec.Task(functools.partial(make_model, width), loss, x, x))
     with measure("FSDP initialization"):
-        state = jax.block_until_ready(run.initial_state())
+        state = jax.block_until_ready(run.program.initial_state())
     with measure("evaluation"):
-        run.evaluation()(state.params, state.statistics)
+        run.evaluator.create()(state.params, state.statistics)
     with Checkpoints(folder / "job") as checkpoints:
         checkpoints.save(0, state, [])
     del state
@@ -107,7 +107,7 @@ def job(folder: pathlib.Path, nodes: int, width: int, measure: Measure) -> None:
     with measure("restore from the mean"):
         saved = stored.latest(folder / "job")
         saved.verify()
-        jax.block_until_ready(saved.restore(run.abstract_state(), None))
+        jax.block_until_ready(saved.restore(run.program.abstract_state(), None))
 
 
 def main(name: str, root: str, nodes: str, width: str) -> None:

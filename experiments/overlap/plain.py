@@ -19,7 +19,7 @@ OPTIONS = {"xla_gpu_enable_latency_hiding_scheduler": True}
 
 def lower(run: Run) -> jax.stages.Lowered:
     """Lowers a step with the run's model and global batch, and with FSDP if the run has it."""
-    mesh, model = run.placement.mesh, run.model
+    mesh, model = run.program.placement.mesh, run.program.model
     is_gpt = type(run.task.model) is Gpt
     by_example = jax.NamedSharding(mesh, jax.P(mesh.axis_names))
     everywhere = jax.NamedSharding(mesh, jax.P())
@@ -37,7 +37,7 @@ def lower(run: Run) -> jax.stages.Lowered:
 
     def loss(params: Any, statistics: Any, batch: Any, key: jax.Array) -> Any:
         if not is_gpt:
-            value, _, statistics = run.objective(
+            value, _, statistics = run.program.objective(
                 params, statistics, model.frozen, batch, key, train=True
             )
             return value, statistics
@@ -55,7 +55,7 @@ def lower(run: Run) -> jax.stages.Lowered:
 
     def placed(x: Any) -> jax.ShapeDtypeStruct:
         sharding = everywhere
-        if run.model_shards > 1 and x.ndim > 1:
+        if run.program.model_shards > 1 and x.ndim > 1:
             axis = x.shape.index(run.config.model.width) if x.ndim == 3 else 0
             sharding = jax.NamedSharding(mesh, jax.P(*[None] * axis, "model"))
         return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
@@ -66,7 +66,7 @@ def lower(run: Run) -> jax.stages.Lowered:
 
     opt_state = jax.eval_shape(tx.init, model.params)
     state = jax.tree.map(placed, (model.params, model.statistics, opt_state))
-    batch = jax.tree.map(pooled, run.abstract_batch(run.batch_shapes - 1))
+    batch = jax.tree.map(pooled, run.program.abstract_batch(run.program.batch_shapes - 1))
     kept = jax.tree.map(lambda x: x.sharding, state), None
     jitted = jax.jit(step, donate_argnums=0, out_shardings=kept, compiler_options=OPTIONS)
     # A model that is written for FSDP constrains its activations, so that XLA gathers weights.

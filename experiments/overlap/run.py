@@ -157,9 +157,11 @@ def measure(model: str, method: str) -> dict[str, Any]:
     run = case.run(target)
     line = dataclasses.asdict(case) | {"jax": jax.__version__}
     if method == "plain JAX":
-        step = analyze(plain.lower(run), run.placement.mesh, target, peak_seconds(run, target))
+        step = analyze(
+            plain.lower(run), run.program.placement.mesh, target, peak_seconds(run.program, target)
+        )
     else:
-        found = audit_run(run, target, run.phases[:1], all_stages=is_small)
+        found = audit_run(run, target, run.program.phases[:1], all_stages=is_small)
         [step], [line["least_host_bytes"]] = found.phases.values(), found.least_host_bytes.values()
         if found.memory:
             line["peaks"] = found.memory.peaks
@@ -181,7 +183,7 @@ def measure(model: str, method: str) -> dict[str, Any]:
 
 def planned_bytes(config: ConfigDict, run: Run, target: targets.Target) -> float:
     """Returns the bytes per host and step that `jaxdec plan` predicts."""
-    model = Model(run.model_name, run.model.bytes)
+    model = Model(run.program.model_name, run.program.model.bytes)
     links = {"between": Link(target.chip.leaving_rate), "inside": Link(target.chip.link_rate)}
     profile = Profile("", "spmd", model, Compute(1.0), devices=target.hosts.count(0), **links)
     load = options.load_of(config, profile)

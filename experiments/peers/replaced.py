@@ -49,12 +49,14 @@ def measure(seed: int, steps: int, warmup: int | None) -> dict[str, Any]:
     config = pretrain.get_config("int2")
     config.update(seed=seed, steps=steps, local_steps=LOCAL_STEPS, lift="simulate")
     config.outer.update(learning_rate=1.0, momentum=0.54, join_warmup_steps=WARMUP)
-    batches = batches_of(build(config), 0)
+    batches = batches_of(build(config).data, 0)
     nodes = config.nodes
     config.nodes = 1  # The recipe's batch size follows.
     run = build(config)
-    plan = dataclasses.replace(kinds.plan(run), join_warmup_steps=warmup)
-    peers: list[Any] = [kinds.replica(run, states.initial(run), "", batches) for _ in range(nodes)]
+    plan = dataclasses.replace(kinds.plan(run.settings), join_warmup_steps=warmup)
+    peers: list[Any] = [
+        kinds.replica(run.program, states.initial(run.program), "", batches) for _ in range(nodes)
+    ]
     layout = Layout(plan, peers[0])
     joined_at = dict[int, int]()
     for round_, first in enumerate(range(0, steps, LOCAL_STEPS)):
@@ -69,7 +71,7 @@ def measure(seed: int, steps: int, warmup: int | None) -> dict[str, Any]:
                 peer.train(node, step, step, scale)
         _average(peers, config.outer.momentum, is_last=first + LOCAL_STEPS >= steps)
     final = peers[0].current
-    loss = run.evaluation()(final.params, final.statistics, steps)["eval/loss"]
+    loss = run.evaluator.create()(final.params, final.statistics, steps)["eval/loss"]
     size = layout.size / sum(x.size for x in peers[0].model())
     found = {"loss": round(float(loss), 5), "bytes_per_parameter": round(size, 2)}
     return {"seed": seed, "steps": steps, "warmup": warmup} | found

@@ -44,7 +44,7 @@ def end_of(folder: pathlib.Path) -> dict[str, str]:
     """Returns hashes of a run's final state, metrics and summary, without timings."""
     config = quickstart.get_config()
     config.update_from_flattened_dict(FIELDS)
-    like = runs.build(config).abstract_state()
+    like = runs.build(config).program.abstract_state()
     state = stored.StoredState(folder, FIELDS["steps"]).restore(like, range(config.nodes))
     arrays = hashlib.sha256()
     for leaf in jax.tree.leaves(state):

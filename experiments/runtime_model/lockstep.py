@@ -47,14 +47,14 @@ def seconds(method: str, drawn: np.ndarray) -> float:
     config.model.hidden = (64,)
     config.update_from_flattened_dict(METHODS[method])
     run = build(config)
-    state, step, batches = run.initial_state(), run.train_step(), run.batches()
-    batch = run.placement.put_batch(next(batches))
+    state, step, batches = run.program.initial_state(), run.program.train_step(), run.data.batches()
+    batch = run.program.placement.put_batch(next(batches))
     began = 0.0
     for number, row in enumerate(drawn):
         if number == WARM:
             began = time.perf_counter()
         time.sleep(row[jax.process_index()])
-        state, _ = step(state, batch, phase=run.phases[number % len(run.phases)])
+        state, _ = step(state, batch, phase=run.program.phases[number % len(run.program.phases)])
         jax.block_until_ready(state)
     return (time.perf_counter() - began) / STEPS
 

@@ -51,7 +51,8 @@ def measure(world: World, engines: dict[str, Engine], cell: Cell) -> dict[str, A
     config = cell.config()
     name = f"{cell.method}, {cell.layers} × {cell.width}"
     if name not in engines:
-        engines[name] = Engine(world, build(config))
+        run = build(config)
+        engines[name] = Engine(world, run.program, run.data)
         shape(host, FAST, None)
         engines[name].time_steps(warm=WARM)  # compiles
     shape(host, cell.rate, cell.inside)

@@ -17,7 +17,7 @@ def train(pacer: pacing.Pacer, batch: int = 1, **options: Any) -> None:
     config = setting.recipe(NODES)
     config.batch_size = config.batch_size * batch
     run = build(config)
-    own = run.node_batches([pacing.rank()])
+    own = run.data.node_batches([pacing.rank()])
     batches = (jax.tree.map(lambda x: x[0], own[i]) for i, _ in enumerate(pacer))
     never = dict.fromkeys(("steps", "log_every", "eval_every", "checkpoint_every"), pacer.steps)
     jaxdec.fit(

@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Protocol, SupportsIndex
+from typing import Any, ClassVar, Protocol, SupportsIndex
 
 import jax
 import numpy as np
@@ -44,6 +44,24 @@ class Dataset:
     test: Examples
     input_shape: tuple[int, ...]  # without the batch axis
     classes: int  # the number of classes, or the vocabulary size for text
+
+    # A run asks a built-in dataset and a user's data the same questions. See `sources.UserData`.
+    is_stream: ClassVar[bool] = False
+    split_values: ClassVar[None] = None
+    own_test_sets: ClassVar[tuple[()]] = ()
+
+    @property
+    def test_sets(self) -> dict[str, Examples]:
+        """The test split, under the name of an unnamed test set."""
+        return {"": self.test}
+
+    def own_tests(self, nodes: Sequence[int]) -> Iterator[tuple[str, list[Examples | None]]]:
+        """Yields nothing, because all nodes share the test split."""
+        yield from ()
+
+    def named_sources(self, nodes: Sequence[int], batch_size: int) -> dict[str, Examples]:
+        """Returns both splits by name."""
+        return {"train": self.train, "test": self.test}
 
     def with_validation(self, share: float) -> "Dataset":
         """Returns a dataset whose test split is the last fraction `share` of the training split.

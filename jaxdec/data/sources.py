@@ -252,7 +252,12 @@ class UserData:
                 test, self._eval_examples, self.normalizer, label
             )
 
-    def test_of(self, name: str, node: int) -> Examples | None:
+    def own_tests(self, nodes: Sequence[int]) -> Iterator[tuple[str, list[Examples | None]]]:
+        """Yields the name of each of the `own_test_sets`, with the parts of `nodes`."""
+        for name in self.own_test_sets:
+            yield name, [self._test_of(name, node) for node in nodes]
+
+    def _test_of(self, name: str, node: int) -> Examples | None:
         """Loads a node's part of one of the `own_test_sets`, or returns None if it has none."""
         node = self._survivors[node] if self._dead else node
         source, label = self.own_test_sets[name](node), f"{_test_label(name)}({node})"

@@ -18,7 +18,7 @@ from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import is_key
 from jaxdec.training.configuration.communication import worker_options
 from jaxdec.training.gradient import VALUE, make_gradient
-from jaxdec.training.run import Run
+from jaxdec.training.program import Program
 from jaxdec.training.state import NODE, TrainState
 from jaxdec.training.tasks.assignments import ASSIGNED
 from jaxdec.training.tasks.objective import WEIGHT
@@ -90,28 +90,30 @@ def take_model(state: TrainState) -> Model:
     return model
 
 
-def needs_value(run: Run) -> bool:
+def needs_value(program: Program) -> bool:
     """Returns whether the optimizer's `update` needs the loss value in addition to the gradient."""
-    return "value" in run.algorithm.extra_args
+    return "value" in program.algorithm.extra_args
 
 
-def update_keywords(run: Run) -> list[str]:
+def update_keywords(program: Program) -> list[str]:
     """Returns the keywords of the optimizer's `update` that are computed with the gradient."""
-    return [name for name in ("value", NODE, ASSIGNED, WEIGHT) if name in run.algorithm.extra_args]
+    return [
+        name for name in ("value", NODE, ASSIGNED, WEIGHT) if name in program.algorithm.extra_args
+    ]
 
 
-def make_gradient_fn(run: Run) -> GradientFn:
+def make_gradient_fn(program: Program) -> GradientFn:
     """Returns a function that computes one node's metrics, gradient and batch statistics.
 
     Its PRNG key is derived from the node's index and the number of gradients computed so far.
     """
-    settings, keywords = run.settings, update_keywords(run)
+    settings, keywords = program.settings, update_keywords(program)
     gradient = make_gradient(
-        run.objective, accumulate=settings.accumulate, with_value=needs_value(run)
+        program.objective, accumulate=settings.accumulate, with_value=needs_value(program)
     )
-    options = worker_options(settings, run.placement.platform)
+    options = worker_options(settings, program.placement.platform)
     # One copy of the frozen parameters for each sharding of a worker.
-    frozen = functools.cache(lambda sharding: jax.device_put(run.model.frozen, sharding))
+    frozen = functools.cache(lambda sharding: jax.device_put(program.model.frozen, sharding))
 
     @functools.partial(jax.jit, compiler_options=options)
     def compiled(
@@ -124,7 +126,7 @@ def make_gradient_fn(run: Run) -> GradientFn:
     ) -> tuple[PyTree, PyTree, PyTree]:
         key = jax.random.fold_in(jax.random.key(settings.seed), number)
         key = jax.random.fold_in(key, worker)
-        frozen = run.objective.at_step(frozen, number)
+        frozen = program.objective.at_step(frozen, number)
         (metrics, grads), statistics, _ = gradient(params, statistics, frozen, batch, key)
         metrics = {**metrics, "gradient_norm": optax.tree.norm(grads)}
         offered: dict[str, Any] = {NODE: worker, WEIGHT: metrics.get(WEIGHT)}

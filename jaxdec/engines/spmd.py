@@ -22,7 +22,11 @@ def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callbac
     """Trains a run unless it has finished, and returns its store."""
     # The processes of a mesh must all compile, whatever each sees in its folder.
     has_ended = jax.process_count() == 1 and folder and (folder / "summary.json").exists()
-    loop = step_loop.check_memory(run) if device_memory.limit() and not has_ended else None
+    loop = (
+        step_loop.check_memory(run.program, run.data)
+        if device_memory.limit() and not has_ended
+        else None
+    )
     store = store_for(run, folder)
     with start_run(store, callbacks) as context, hosts.blaming_lost_hosts():
         if context is not None:
@@ -36,7 +40,7 @@ def train(session: RunContext, loop: step_loop.StepLoop | None = None) -> dict[s
     `loop` is the run's loop over steps, if that has been compiled already.
     """
     reporter = Reporter(session)
-    reporter.catch_up(reporter.sender.bytes_until(reporter.step))
+    reporter.catch_up(reporter.traffic.bytes_until(reporter.step))
     group = lockstep.Lockstep([reporter], step_loop.SingleRun(session, loop))
     reporter.prepare_evaluation(session.state)
     lockstep.train([group])

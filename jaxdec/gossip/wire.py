@@ -24,6 +24,7 @@ from jaxdec._quantizers import BLOCK, LARGEST_INTEGERS, scales_of, two_levels
 from jaxdec._typing import PyTree
 
 __all__ = [
+    "DTYPES",
     "Floating",
     "Format",
     "Int2",

@@ -52,7 +52,9 @@ from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.console import screen
 from jaxdec.training.experiment import Experiment
 from jaxdec.training.placement import Placement
-from jaxdec.training.run import Run, TrainStep
+from jaxdec.training.program import Program
+from jaxdec.training.run import Run
+from jaxdec.training.train_step import TrainStep
 from jaxdec.xla import compiler, per_node
 
 Exchange = Callable[[jax.Array], jax.Array]
@@ -62,17 +64,17 @@ PACKAGES = (
 )
 
 
-def sources(run: Run) -> dict[str, tuple[int, ...]]:
+def sources(program: Program) -> dict[str, tuple[int, ...]]:
     """Returns each distinct permutation that the run's gossip uses, keyed by a label to print.
 
     Entry i of a permutation is the node from which node i receives.
     """
     found: dict[tuple[int, ...], str] = {}
-    if run.config.algorithm.name == "allreduce":
+    if program.settings.config.algorithm.name == "allreduce":
         return {}
-    for phase in run.topology.distinct_phases:
-        if not run.topology.is_mean(phase):
-            for i, (source, _) in enumerate(run.topology.rounds[phase]):
+    for phase in program.topology.distinct_phases:
+        if not program.topology.is_mean(phase):
+            for i, (source, _) in enumerate(program.topology.rounds[phase]):
                 found.setdefault(source, f"round {phase}, exchange {i}")
     return {name: source for source, name in found.items()}
 
@@ -159,12 +161,12 @@ class Check:
 
     def step(self, run: Run, steps: int, train_step: TrainStep | None = None) -> float:
         """Returns the training step time of the slowest process, in seconds."""
-        seconds, metrics = spmd.time_steps(run, steps, train_step)
-        norms = run.placement.fetch(metrics["train/gradient_norm_nodes"])
+        seconds, metrics = spmd.time_steps(run.program, run.data, steps, train_step)
+        norms = run.program.placement.fetch(metrics["train/gradient_norm_nodes"])
         bad = np.flatnonzero(~np.isfinite(norms))
         if len(bad):
             self.problems.append(
-                f"after {seconds.size} steps on {run.topology.name} the "
+                f"after {seconds.size} steps on {run.program.topology.name} the "
                 f"gradient of node {', '.join(map(str, bad))} is not finite"
             )
         return spmd.per_step(seconds)
@@ -172,11 +174,11 @@ class Check:
     def gossip_cost(self, run: Run, steps: int, train_step: TrainStep | None = None) -> str:
         """Returns lines that say how much time gossip adds to a step, and how much is hidden."""
         with_gossip = self.step(run, steps, train_step)
-        if run.placement.mesh is None or not run.settings.algorithm.gossips:
+        if run.program.placement.mesh is None or not run.settings.algorithm.gossips:
             return f"a step takes {1e3 * with_gossip:.2f} ms"
         isolated = runs.build(variants.isolated(run.config))
         without = self.step(isolated, steps)
-        update, bare = (spmd.per_step(spmd.time_updates(x, steps)) for x in (run, isolated))
+        update, bare = (spmd.per_step(spmd.time_updates(x.program, steps)) for x in (run, isolated))
         return (
             f"a step takes {1e3 * with_gossip:.2f} ms, and {1e3 * without:.2f} ms without gossip: "
             f"gossip costs {1e3 * (with_gossip - without):.2f} ms\n"
@@ -225,8 +227,8 @@ class Check:
                 console.print(f"{name} cannot run: {error}", soft_wrap=True)
                 continue
             console.print(f"a step of {name} takes {1e3 * seconds:.2f} ms")
-            always_sends = all(size for _, size in run.bytes_by_step)
-            tokens = token_cost.of(variant, run.topology) if always_sends else None
+            always_sends = all(size for _, size in run.traffic.bytes_by_step)
+            tokens = token_cost.of(variant, run.program.topology) if always_sends else None
             advice = variants.flags(config, variant), variants.caveat(config, variant)
             methods.append(verdict.Method(name, seconds, tokens, *advice))
         return (
@@ -237,7 +239,7 @@ class Check:
 def _built(config: ConfigDict) -> Run:
     run = Experiment(config).build()
     if device_memory.limit():
-        device_memory.check(run)
+        device_memory.check(run.program)
     return run
 
 
@@ -268,24 +270,24 @@ def check(
             "tests; set --config.engine=spmd, or measure MPI links with jaxdec calibrate"
         )
     run = _built(_with_enough_steps(config, steps))
-    if compare and run.placement.mesh is None:
+    if compare and run.program.placement.mesh is None:
         raise ConfigError(
             "--compare needs links, but one device has all nodes; launch it like training"
         )
-    for line in _description(run, config):
+    for line in _description(run.program, config):
         console.print(line, soft_wrap=True)
     _warn_of_cores()
-    checks = Check(run.placement, sizes, repeats)
-    if run.placement.mesh is None:
+    checks = Check(run.program.placement, sizes, repeats)
+    if run.program.placement.mesh is None:
         console.print("one device simulates all nodes, so there are no links to test")
     else:
-        checks.problems += _check_links(run, sizes, repeats, slow, console)
+        checks.problems += _check_links(run.program, sizes, repeats, slow, console)
     if jax.process_count() > 1:
         console.print(check_disks.describe(run, folder), soft_wrap=True)
-    train_step = run.train_step()  # All parts use it, so that it is compiled once.
-    if communication.streams_of(run.settings, run.placement.platform).are_separate:
+    train_step = run.program.train_step()  # All parts use it, so that it is compiled once.
+    if communication.streams_of(run.settings, run.program.placement.platform).are_separate:
         console.print("trying two streams; --config.disable_passes=second_stream uses one")
-        check_steps.try_second_stream(run, train_step)
+        check_steps.try_second_stream(run.program, run.data, train_step)
     console.print("measuring training steps", style="dim")
     console.print(checks.gossip_cost(run, steps, train_step), soft_wrap=True)
     console.print("comparing steps with and without optimization passes", style="dim")
@@ -322,14 +324,15 @@ def _with_enough_steps(config: ConfigDict, steps: int) -> ConfigDict:
     return config
 
 
-def _description(run: Run, config: ConfigDict) -> Iterator[str]:
+def _description(program: Program, config: ConfigDict) -> Iterator[str]:
     """Yields the lines that describe the machine, its software and the config."""
     kinds = dict.fromkeys(device.device_kind for device in jax.devices())
+    settings = program.settings
     yield (
-        f"{run.topology.name}: {run.settings.nodes} nodes on {jax.process_count()} processes × "
+        f"{program.topology.name}: {settings.nodes} nodes on {jax.process_count()} processes × "
         f"{jax.local_device_count()} {' or '.join(kinds)}"
         + ", with hierarchical gossip"
-        * (run.settings.mesh.local > 1)
+        * (settings.mesh.local > 1)
     )
     installed = {each.name: each.version for each in importlib.metadata.distributions()}
     versions = ", ".join(f"{name} {installed[name]}" for name in PACKAGES if name in installed)
@@ -344,10 +347,10 @@ def _description(run: Run, config: ConfigDict) -> Iterator[str]:
 
 
 def _check_links(
-    run: Run, sizes: Sequence[int], repeats: int, slow: float, console: Console
+    program: Program, sizes: Sequence[int], repeats: int, slow: float, console: Console
 ) -> list[str]:
     """Verifies and times the run's collectives, prints a table, and returns any problems."""
-    config, mesh = run.config, run.placement.mesh
+    config, mesh = program.settings.config, program.placement.mesh
     assert mesh is not None
     # The run's own device order. All devices of a node exchange with their counterparts.
     by_node = mesh.devices.reshape(min(config.nodes, mesh.size), -1)
@@ -376,7 +379,7 @@ def _check_links(
         seconds = by.collective(name, f, lambda x: x[np.asarray(source)])
         return row(name, _moved(source), spmd.messages_per_host(of_nodes, source), seconds)
 
-    found = sources(run)
+    found = sources(program)
     grouped = compiler.IF_IN_GROUPS.get(flat.platform) if flat.nodes_per_device == 1 else None
     in_groups = Check(dataclasses.replace(flat, compiler_options=grouped), sizes, repeats)
     for name, source in found.items():

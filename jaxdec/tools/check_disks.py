@@ -19,7 +19,7 @@ def describe(run: Run, folder: storage.Path | None) -> str:
     if not hosts.any_process(not first_host.sees(folder)):
         return f"the hosts share {folder}, and save to it in the background"
     store = FirstHostStore(run, folder, has_own_disk=False)  # Refuses what training would.
-    state = jax.block_until_ready(run.initial_state())
+    state = jax.block_until_ready(run.program.initial_state())
     with (
         tempfile.TemporaryDirectory(dir=folder if store.is_owner else None) as trial,
         store.writer(storage.path(trial)) as checkpoints,

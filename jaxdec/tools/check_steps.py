@@ -10,7 +10,10 @@ import numpy as np
 from jaxdec.distributed.watchdog import MainThread
 from jaxdec.training.build import build
 from jaxdec.training.evaluation.evaluate import consensus_distance
-from jaxdec.training.run import Run, TrainStep
+from jaxdec.training.program import Program
+from jaxdec.training.run import Run
+from jaxdec.training.run_data import RunData
+from jaxdec.training.train_step import TrainStep
 
 COMPARED_STEPS = 4
 # A few steps in bfloat16 or TensorFloat-32 amplify differences in rounding to less than this.
@@ -28,17 +31,22 @@ def difference_without_passes(run: Run, train_step: TrainStep | None = None) -> 
     """
     config = run.config.copy_and_resolve_references()
     config.disable_passes = "all"
-    pairs = zip(_measurements(run, train_step), _measurements(build(config)), strict=True)
+    without = build(config)
+    pairs = zip(
+        _measurements(run.program, run.data, train_step),
+        _measurements(without.program, without.data),
+        strict=True,
+    )
     # With all-reduce, the consensus distance is zero up to rounding.
     return float(np.max([np.abs(x - y).max() / max(np.abs(y).max(), 1e-4) for x, y in pairs]))
 
 
-def try_second_stream(run: Run, train_step: TrainStep) -> None:
+def try_second_stream(program: Program, run_data: RunData, train_step: TrainStep) -> None:
     """Takes a step of each phase, and ends the process with the exit code 1 if one hangs.
 
     The limit is `config.watchdog_seconds` for each wait. Compilation does not count.
     """
-    main, finished, limit = MainThread(), threading.Event(), run.settings.watchdog_seconds
+    main, finished, limit = MainThread(), threading.Event(), program.settings.watchdog_seconds
 
     def watch() -> None:
         while not finished.wait(min(1.0, limit / 10)):
@@ -52,28 +60,33 @@ def try_second_stream(run: Run, train_step: TrainStep) -> None:
                 )
                 os._exit(1)  # No exception can interrupt a collective.
 
-    state, batch = train_step.pack(run.initial_state()), run.put_batch(next(run.batches()))
+    state, batch = (
+        train_step.pack(program.initial_state()),
+        program.put_batch(next(run_data.batches())),
+    )
     threading.Thread(target=watch, daemon=True).start()
     try:
-        for phase in dict.fromkeys(run.phases):
+        for phase in dict.fromkeys(program.phases):
             state, _ = jax.block_until_ready(train_step(state, batch, phase=phase))
     finally:
         finished.set()
 
 
-def _measurements(run: Run, train_step: TrainStep | None = None) -> list[np.ndarray]:
-    train_step = train_step or run.train_step()
-    state = train_step.pack(run.initial_state())
-    batches = run.batches()
+def _measurements(
+    program: Program, run_data: RunData, train_step: TrainStep | None = None
+) -> list[np.ndarray]:
+    train_step = train_step or program.train_step()
+    state = train_step.pack(program.initial_state())
+    batches = run_data.batches()
     found = []
     for t in range(COMPARED_STEPS):
-        batch = run.put_batch(next(batches))
-        state, metrics = train_step(state, batch, phase=run.phases[t % len(run.phases)])
+        batch = program.put_batch(next(batches))
+        state, metrics = train_step(state, batch, phase=program.phases[t % len(program.phases)])
         found += [metrics["train/loss_nodes"], metrics["train/gradient_norm_nodes"]]
         jax.block_until_ready(found)
     params = train_step.unpack(state).params
-    distance = jax.jit(consensus_distance, out_shardings=run.placement.replicated)(params)
-    return list(map(run.placement.fetch, [*found, distance]))
+    distance = jax.jit(consensus_distance, out_shardings=program.placement.replicated)(params)
+    return list(map(program.placement.fetch, [*found, distance]))
 
 
 def hidden_share(exposed: float, alone: float) -> str:

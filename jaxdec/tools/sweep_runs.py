@@ -22,7 +22,7 @@ from jaxdec.training.console import screen, silenced
 from jaxdec.training.experiment import Experiment
 from jaxdec.training.loop import batched
 from jaxdec.training.loop.run_context import keep_compiled
-from jaxdec.training.run import Run
+from jaxdec.training.program import Program
 from jaxdec.training.tasks import trust
 
 
@@ -152,7 +152,7 @@ def _family(
 
     with naming(), silenced():
         example = Experiment(first.config).build(folder=folder / first.row["workdir"])
-        if not is_only_run and _is_better_simulated(example):
+        if not is_only_run and _is_better_simulated(example.program):
             lift = "simulate"
             example = Experiment(first.config, lift=lift).build(
                 folder=folder / first.row["workdir"]
@@ -168,13 +168,17 @@ def _family(
         )
 
 
-def _is_better_simulated(run: Run) -> bool:
+def _is_better_simulated(program: Program) -> bool:
     """Returns whether a run is on a mesh only by default, and small enough to be batched instead.
 
     With hierarchical gossip, a mesh may round other messages than the simulation. Runs with absent
     or weighted nodes cannot be batched.
     """
-    settings = run.settings
+    settings = program.settings
     is_plain = settings.mesh.devices == settings.mesh.node and not settings.has_masses
-    is_automatic = settings.lift == "mesh" and run.config.lift == "auto" and not settings.elastic
-    return is_automatic and is_plain and run.processes.count == 1 and trials.capacity(run) > 1
+    is_automatic = (
+        settings.lift == "mesh" and program.settings.config.lift == "auto" and not settings.elastic
+    )
+    return (
+        is_automatic and is_plain and program.processes.count == 1 and trials.capacity(program) > 1
+    )

@@ -16,9 +16,12 @@ from jaxdec.distributed import hosts
 from jaxdec.distributed.engine_table import Feature
 from jaxdec.errors import ConfigError, warn
 from jaxdec.training import device_memory
+from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.console import screen
 from jaxdec.training.gradient import make_gradient
+from jaxdec.training.program import Program
 from jaxdec.training.run import Run
+from jaxdec.training.run_data import RunData
 from jaxdec.training.shares import Shares, fastest_counts
 from jaxdec.xla import footprint
 
@@ -44,7 +47,7 @@ def with_given_shares(run: Run) -> Run:
         raise ConfigError(f"{named} must be {MEASURED!r}, None, or counts of at least 1")
     if obstacle := _obstacle(run):
         raise ConfigError(f"{named} cannot be combined with {obstacle}; set it to None")
-    if _is_measured(run):
+    if _is_measured(run.settings):
         return run
     total = settings.nodes * settings.accumulate
     if (len(counts), sum(counts)) != (settings.nodes, total):
@@ -63,7 +66,7 @@ def with_measured_shares(run: Run) -> Run:
     """
     settings, is_first = run.settings, run.processes.is_first
     is_simulated = settings.traits.is_one_program and settings.lift == "simulate"
-    if not _is_measured(run) or is_simulated or settings.nodes == 1:
+    if not _is_measured(run.settings) or is_simulated or settings.nodes == 1:
         return run
     if obstacle := _obstacle(run) or (
         settings.nodes_per_device > 1 and "nodes that share a device"
@@ -74,11 +77,11 @@ def with_measured_shares(run: Run) -> Run:
                 f"cannot be combined with {obstacle}; set it to None"
             )
         return run
-    seconds = run.placement.gather_own(microbatch_seconds(run))
+    seconds = run.program.placement.gather_own(microbatch_seconds(run.program, run.data))
     if not np.isfinite(seconds).all():  # The check of memory reports that.
         return run
     counts = chosen_counts(seconds, settings.accumulate)
-    for line in _report(seconds, counts, list(map(hosts.host_of, _devices(run)))):
+    for line in _report(seconds, counts, list(map(hosts.host_of, _devices(run.program)))):
         screen(quiet=not is_first).print(line, soft_wrap=True, markup=False)
     return _with_counts(run, counts.tolist())
 
@@ -94,12 +97,12 @@ def chosen_counts(seconds: np.ndarray, accumulate: int) -> np.ndarray:
     return counts if max(counts * seconds) < WORTHWHILE * max(equal * seconds) else equal
 
 
-def microbatch_seconds(run: Run) -> np.ndarray:
+def microbatch_seconds(program: Program, run_data: RunData) -> np.ndarray:
     """Times one microbatch on each device of this process. The time is ∞ if it does not fit."""
-    model, gradient = run.model, jax.jit(make_gradient(run.objective))
-    batch = run.node_batches(run.own_nodes[:1], 1)[0]
-    microbatch = jax.tree.map(lambda x: x[0, :: run.settings.accumulate], batch)
-    frozen = run.objective.at_step(model.frozen, jnp.int32(0))
+    model, gradient = program.model, jax.jit(make_gradient(program.objective))
+    batch = run_data.node_batches(program.own_nodes[:1], 1)[0]
+    microbatch = jax.tree.map(lambda x: x[0, :: program.settings.accumulate], batch)
+    frozen = program.objective.at_step(model.frozen, jnp.int32(0))
     inputs = model.params, model.statistics, frozen, microbatch, jax.random.key(0)
 
     def compiled_for(device: jax.Device) -> jax.stages.Compiled:
@@ -120,9 +123,10 @@ def microbatch_seconds(run: Run) -> np.ndarray:
             times.append(time.perf_counter() - began)
         return min(times)
 
-    devices = _devices(run)[list(run.own_nodes)]
+    devices = _devices(program)[list(program.own_nodes)]
     programs = list(map(compiled_for, devices))
-    run.processes.any(False)  # A process that still compiles would slow down others on its host.
+    # A process that still compiles would slow down others on its host.
+    program.processes.any(False)
     return np.array(list(map(timed, programs, devices)), np.float32)
 
 
@@ -134,9 +138,9 @@ def _on_device(x: Any, device: jax.Device) -> jax.Array:
     return jax.device_put(local, device)
 
 
-def _devices(run: Run) -> np.ndarray:
-    assert run.placement.mesh is not None
-    return run.placement.mesh.devices.ravel()
+def _devices(program: Program) -> np.ndarray:
+    assert program.placement.mesh is not None
+    return program.placement.mesh.devices.ravel()
 
 
 def _report(seconds: np.ndarray, counts: np.ndarray, host_of: Sequence[Any]) -> Iterator[str]:
@@ -157,10 +161,10 @@ def _report(seconds: np.ndarray, counts: np.ndarray, host_of: Sequence[Any]) -> 
         yield "smaller microbatches could be divided more evenly; raise config.accumulate"
 
 
-def _is_measured(run: Run) -> bool:
+def _is_measured(settings: Settings) -> bool:
     """An elastic run also measures if its counts are for another number of nodes."""
-    counts = run.config.node_microbatches
-    is_outdated = counts is not None and run.settings.elastic and len(counts) != run.settings.nodes
+    counts = settings.config.node_microbatches
+    is_outdated = counts is not None and settings.elastic and len(counts) != settings.nodes
     return counts == MEASURED or is_outdated
 
 
@@ -170,11 +174,11 @@ def _obstacle(run: Run) -> str | None:
     obstacles = (
         (Feature.SHARES not in settings.traits.features, f"config.engine={settings.engine!r}"),
         (run.config.clock.enabled, "the virtual clock"),
-        (run.dataset.train is None, "train as an iterator, each_node or split_by"),
-        (not run.has_shared_iid_data, f"config.data.partition={partition!r}"),
-        (isinstance(run.dataset, PairsDataset), "the batches of translation"),
+        (run.data.dataset.train is None, "train as an iterator, each_node or split_by"),
+        (not run.data.has_shared_iid_data, f"config.data.partition={partition!r}"),
+        (isinstance(run.data.dataset, PairsDataset), "the batches of translation"),
         (settings.mesh.devices_per_node > 1, "config.mesh.data or config.mesh.model above 1"),
-        (run.objective.spans_nodes, "axis_name='node' in the model or loss"),
+        (run.program.objective.spans_nodes, "axis_name='node' in the model or loss"),
     )
     return next((name for applies, name in obstacles if applies), None)
 
@@ -182,5 +186,7 @@ def _obstacle(run: Run) -> str | None:
 def _with_counts(run: Run, counts: Sequence[int]) -> Run:
     if len(set(counts)) == 1:
         return run
-    gossip = dataclasses.replace(run.gossip, parts=1)  # No transfer can start inside the loop.
-    return dataclasses.replace(run, shares=Shares(tuple(map(int, counts))), gossip=gossip)
+    gossip = dataclasses.replace(
+        run.program.gossip, parts=1
+    )  # No transfer can start inside the loop.
+    return run.with_program(shares=Shares(tuple(map(int, counts))), gossip=gossip)

@@ -22,6 +22,7 @@ from jaxdec.training import peer_step, precision
 from jaxdec.training.configuration import factories
 from jaxdec.training.console import screen
 from jaxdec.training.gradient import make_gradient
+from jaxdec.training.program import Program
 from jaxdec.training.run import Run
 from jaxdec.training.state import state_shapes
 from jaxdec.xla import cache, internals
@@ -66,42 +67,46 @@ def has_room_for(tree: Any) -> bool:
     return tree_bytes(tree) <= MAX_GPU_FRACTION * max(free, 0)
 
 
-def needed(run: Run) -> int:
-    """Returns the bytes on each device for a training step of `run`, whose weights may be shapes.
+def needed(program: Program) -> int:
+    """Returns the bytes on each device for a step of `program`, whose weights may be shapes.
 
     If the engine's step is several programs, the figure is that of a node's gradient and optimizer
     state, divided evenly over the node's devices.
     """
-    settings, model = run.settings, run.model
+    settings, model = program.settings, program.model
     if settings.traits.is_one_program:
-        return of_steps(run, run.phases[:1])
+        return of_steps(program, program.phases[:1])
     if settings.traits.uses_hub:
-        return peak(buffers(peer_step.lower(run).compile()))
-    longest = run.abstract_batch(run.batch_shapes - 1)
+        return peak(buffers(peer_step.lower(program).compile()))
+    longest = program.abstract_batch(program.batch_shapes - 1)
     batch = jax.tree.map(lambda x: x.update(shape=x.shape[1:], sharding=None), longest)
     arrays = jax.eval_shape(lambda *x: x, model.params, model.statistics, model.frozen)
-    gradient = jax.jit(make_gradient(run.objective, accumulate=settings.accumulate))
+    gradient = jax.jit(make_gradient(program.objective, accumulate=settings.accumulate))
     compiled = gradient.lower(*arrays, batch, jax.random.key(0)).compile()
     # Asynchronous workers keep the optimizer state in host memory.
-    state = () if settings.traits.has_workers else state_shapes(run.tx, model.params, run.gossip)
+    state = (
+        ()
+        if settings.traits.has_workers
+        else state_shapes(program.tx, model.params, program.gossip)
+    )
     return (peak(buffers(compiled)) + tree_bytes(state)) // settings.mesh.devices_per_node
 
 
-def of_steps(run: Run, phases: Iterable[int]) -> int:
+def of_steps(program: Program, phases: Iterable[int]) -> int:
     """Returns the bytes for the largest of some steps, which then need no second compilation."""
     phases = sorted(set(phases))
     if cache.is_shared():
-        programs = itertools.product(phases, range(run.batch_shapes))
-        _compile_once([run.lower_packed(phase, shape) for phase, shape in programs])
-    step, inputs = _largest_step(run)
+        programs = itertools.product(phases, range(program.batch_shapes))
+        _compile_once([program.lower_packed(phase, shape) for phase, shape in programs])
+    step, inputs = _largest_step(program)
     return max(step.peak_memory(*inputs, phase=phase) for phase in phases)
 
 
-def _largest_step(run: Run) -> tuple[Lifted, tuple[Any, ...]]:
+def _largest_step(program: Program) -> tuple[Lifted, tuple[Any, ...]]:
     """Returns the function that training calls, and its arguments with the longest batch."""
-    step = run.train_step()
-    state = step.pack(run.abstract_state())
-    batch = run.step_batch(run.batch_shapes - 1)
+    step = program.train_step()
+    state = step.pack(program.abstract_state())
+    batch = program.step_batch(program.batch_shapes - 1)
     return step.jitted_for(state), (state, batch, *step.abstract_others())
 
 
@@ -117,27 +122,29 @@ def _compile_once(steps: list[jax.stages.Lowered]) -> None:
     hosts.barrier()
 
 
-def is_tiny(run: Run) -> bool:
+def is_tiny(program: Program) -> bool:
     """Returns whether a run needs no `check`, whose compilation would slow down a sweep."""
-    inputs = run.placement.n * run.model.bytes + tree_bytes(run.model.frozen)
-    inputs += tree_bytes(run.abstract_batch())
+    inputs = program.placement.n * program.model.bytes + tree_bytes(program.model.frozen)
+    inputs += tree_bytes(program.abstract_batch())
     return inputs < _TINY * (limit() or math.inf)
 
 
-def weights_fit(run: Run) -> bool:
+def weights_fit(program: Program) -> bool:
     """Returns whether a device can hold its share of the weights. This compiles nothing."""
-    size = run.placement.nodes_per_device * run.model.bytes + tree_bytes(run.model.frozen)
-    return size / run.model_shards <= (_card_beyond_pool() or limit() or math.inf)
+    size = program.placement.nodes_per_device * program.model.bytes + tree_bytes(
+        program.model.frozen
+    )
+    return size / program.model_shards <= (_card_beyond_pool() or limit() or math.inf)
 
 
-def _may_fit_beyond_limit(run: Run, size: int) -> bool:
+def _may_fit_beyond_limit(program: Program, size: int) -> bool:
     """Returns whether a step may fit once the pool grows. Its temporaries are a single block."""
     if size > _card_beyond_pool():
         return False
-    if not run.settings.traits.is_one_program:
+    if not program.settings.traits.is_one_program:
         return True
-    step, inputs = _largest_step(run)
-    phase = run.phases[0]
+    step, inputs = _largest_step(program)
+    phase = program.phases[0]
     if isinstance(step, Simulated) and not step.is_one_program(*inputs, phase=phase):
         return True
     block = buffers(step.lower(*inputs, phase=phase).compile())["temporary"]
@@ -145,17 +152,17 @@ def _may_fit_beyond_limit(run: Run, size: int) -> bool:
 
 
 def check(
-    run: Run, outline: Callable[[ConfigDict], Run] | None = None, *, size: int | None = None
+    program: Program, outline: Callable[[ConfigDict], Run] | None = None, *, size: int | None = None
 ) -> None:
-    """Raises a `ConfigError` if a step of `run` does not fit on its device, or warns if unsure.
+    """Raises a `ConfigError` if a step of `program` does not fit on its device, or warns if unsure.
 
     Args:
-      run: A run on devices that have a `limit`.
+      program: A run on devices that have a `limit`.
       outline: Builds the run of a changed config for a published model, without its weights.
         With it, the error names settings that are known to fit.
       size: The bytes of the step, by default `needed(run)`.
     """
-    available, size = limit(), size or needed(run)
+    available, size = limit(), size or needed(program)
     if available is None or size <= available:
         return
     fraction = float(os.getenv(FRACTION) or os.getenv(_DEPRECATED_FRACTION) or DEFAULT_GPU_FRACTION)
@@ -166,39 +173,43 @@ def check(
     variable = f"{FRACTION}={MAX_GPU_FRACTION} in the environment"
     if os.getenv(_DEPRECATED_FRACTION):  # JAX refuses to start with both.
         variable += f", instead of {_DEPRECATED_FRACTION}"
-    if _may_fit_beyond_limit(run, size):
+    if _may_fit_beyond_limit(program, size):
         remedy = f"set {variable}" if size <= most else "try a larger accumulate or mesh.model"
         warn(f"{problem}, and the rest only in pieces; if the memory runs out, {remedy}")
         return
     if size <= most:
         raise ConfigError(f"{problem}; set {variable}")
-    if run.origin is None:
+    if program.origin is None:
         remedies = [
             "a larger accumulate",
             "a smaller batch_size",
-            *["fewer nodes"] * _shares_device(run),
-            *["vmapped=False"] * (_shares_device(run) and run.settings.vmapped is not False),
+            *["fewer nodes"] * _shares_device(program),
+            *["vmapped=False"]
+            * (_shares_device(program) and program.settings.vmapped is not False),
         ]
-        if run.settings.has_references and (count := references.plan(run.topology).slots) > 1:
+        if (
+            program.settings.has_references
+            and (count := references.plan(program.topology).slots) > 1
+        ):
             remedies.append(
                 f"a graph with fewer than {count} neighbours (each costs a copy of the model)"
             )
-        remedies += ["gossip_momentum=None"] * (run.settings.gossip_momentum is not None)
-        if run.settings.model_name in ("gpt", "transformer"):
-            remedies += ["config.model.remat=True"] * (not run.config.model.remat)
-        if engine_table.Feature.SHARDED_MODEL in run.settings.traits.features:
+        remedies += ["gossip_momentum=None"] * (program.settings.gossip_momentum is not None)
+        if program.settings.model_name in ("gpt", "transformer"):
+            remedies += ["config.model.remat=True"] * (not program.settings.config.model.remat)
+        if engine_table.Feature.SHARDED_MODEL in program.settings.traits.features:
             remedies.append("mesh.model to shard the model")
         raise ConfigError(f"{problem}; try {', '.join(remedies)}, or a smaller model")
     # The processes of one program compile together, and might not agree on when to stop.
     if outline is None or jax.process_count() > 1:
         raise ConfigError(
-            f"{problem}; try the model's remat=True, dtype={_half_dtype(run)!r} and "
-            f"quantize='nf4', a larger accumulate, {'fewer nodes, ' * _shares_device(run)}or "
+            f"{problem}; try the model's remat=True, dtype={_half_dtype(program)!r} and "
+            f"quantize='nf4', a larger accumulate, {'fewer nodes, ' * _shares_device(program)}or "
             "shorter rows, which cut the end off longer conversations"
         )
     screen().print(f"{problem}; compiling other settings to find some that fit", soft_wrap=True)
-    config, changes = run.config.copy_and_resolve_references(), dict[str, Any]()
-    for change in _savings(run):
+    config, changes = program.settings.config.copy_and_resolve_references(), dict[str, Any]()
+    for change in _savings(program):
         candidate = copy.deepcopy(config)
         candidate.update_from_flattened_dict(change)
         try:
@@ -207,12 +218,12 @@ def check(
             continue
         config = candidate
         changes |= change
-        if tree_bytes(changed.model.frozen) / changed.model_shards > most:
+        if tree_bytes(changed.program.model.frozen) / changed.program.model_shards > most:
             continue
-        if (size := needed(changed)) <= most:
+        if (size := needed(changed.program)) <= most:
             flags = " ".join(f"--config.{field}={value}" for field, value in changes.items())
             also = f" and {variable}" if size > available else ""
-            cut = _cut(run.config, config) if "data.context" in changes else ""
+            cut = _cut(program.settings.config, config) if "data.context" in changes else ""
             raise ConfigError(f"{problem}; it needs {_gb(size)} with {flags}{also}{cut}")
     raise ConfigError(
         f"{problem}, and no setting saves enough; use a smaller config.model.pretrained, or "
@@ -220,39 +231,41 @@ def check(
     )
 
 
-def _half_dtype(run: Run) -> str:
+def _half_dtype(program: Program) -> str:
     """Returns the dtype to suggest. Peers do not scale the loss, which float16 needs."""
-    is_peer = run.settings.traits.uses_hub
-    return "bfloat16" if is_peer else precision.half_dtype(run.placement.device)
+    is_peer = program.settings.traits.uses_hub
+    return "bfloat16" if is_peer else precision.half_dtype(program.placement.device)
 
 
-def _savings(run: Run) -> Iterator[dict[str, Any]]:
+def _savings(program: Program) -> Iterator[dict[str, Any]]:
     """Yields changes to the config that save memory, beginning with those that cost the least."""
-    config, origin = run.config, run.origin
+    config, origin = program.settings.config, program.origin
     assert origin is not None
     if not config.model.remat:
         yield {"model.remat": True}
-    if (rows := run.settings.node_batch_size // run.settings.mesh.batch_shards) > config.accumulate:
+    if (
+        rows := program.settings.node_batch_size // program.settings.mesh.batch_shards
+    ) > config.accumulate:
         yield {"accumulate": rows}
     if origin.dtype == "float32":
-        yield {"model.dtype": _half_dtype(run)}
+        yield {"model.dtype": _half_dtype(program)}
     if not origin.lora_rank:
         yield {"model.lora_rank": 8}
     if origin.quantize is None:
         yield {"model.quantize": "int8"}
     if origin.quantize != "nf4":
         yield {"model.quantize": "nf4"}
-    nodes = run.settings.nodes
-    while _shares_device(run) and (nodes := nodes // 2):
-        yield {"nodes": nodes, "batch_size": nodes * run.settings.node_batch_size}
+    nodes = program.settings.nodes
+    while _shares_device(program) and (nodes := nodes // 2):
+        yield {"nodes": nodes, "batch_size": nodes * program.settings.node_batch_size}
     context = config.data.context
     while (context := context // 2) >= _SHORTEST_ROW:
         yield {"data.context": context}
 
 
-def _shares_device(run: Run) -> bool:
+def _shares_device(program: Program) -> bool:
     """Returns whether one step computes several nodes on one device."""
-    return run.settings.traits.is_one_program and run.placement.nodes_per_device > 1
+    return program.settings.traits.is_one_program and program.placement.nodes_per_device > 1
 
 
 def _cut(config: ConfigDict, shorter: ConfigDict) -> str:

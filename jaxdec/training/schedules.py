@@ -11,7 +11,7 @@ import optax
 from jaxdec.gossip import Gossip
 from jaxdec.topology import isolated
 from jaxdec.training.optimizer.algorithm import Algorithm
-from jaxdec.training.run import Run
+from jaxdec.training.program import Program
 from jaxdec.training.state import state_shapes
 
 
@@ -78,14 +78,14 @@ def following(algorithm: Algorithm, step: jax.Array, updates: jax.Array) -> Algo
     return dataclasses.replace(algorithm, own=own)
 
 
-def unknown_in(run: Run) -> list[str]:
+def unknown_in(program: Program) -> list[str]:
     """Returns the `unknown_counters` of the user's optimizer, if the run has one."""
-    if run.algorithm.own is None:
+    if program.algorithm.own is None:
         return []
-    inner = dataclasses.replace(run.algorithm.inner, layout=None, has_infinite=False)
-    layout = run.algorithm.layout
-    params = run.model.params if layout is None else layout.show(run.model.params)
-    gossip = run.gossip if run.config.clock.enabled else Gossip(isolated(1))
+    inner = dataclasses.replace(program.algorithm.inner, layout=None, has_infinite=False)
+    layout = program.algorithm.layout
+    params = program.model.params if layout is None else layout.show(program.model.params)
+    gossip = program.gossip if program.settings.config.clock.enabled else Gossip(isolated(1))
     return sorted(set(unknown_counters(state_shapes(inner(gossip), params, gossip))))
 
 

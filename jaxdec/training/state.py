@@ -32,7 +32,7 @@ class TrainState:
 
     @property
     def node_weights(self) -> jax.Array | None:
-        """The field `push_weight` of each node's optimizer, if any. See `Run.node_weights`."""
+        """The field `push_weight` of each node's optimizer, if any. See `Program.node_weights`."""
         return push_weights(self.opt_state, self.params)
 
 

@@ -215,7 +215,7 @@ def test_a_run_multiplies_in_its_models_dtype_one_layer_at_a_time(dtype, given):
     config.data.update(name="stdlib", context=4)
     config.model.update(name="gpt", layers=3, heads=2, width=72, scan_layers=True, dtype=dtype)
     run = build(config, abstract=True)
-    update = run.algorithm.trace(run.gossip, run.model.params, 0)
+    update = run.program.algorithm.trace(run.program.gossip, run.program.model.params, 0)
     products = [x.outvars[0].aval for x in walk(update.eqns) if x.primitive.name == "dot_general"]
     assert {(x.dtype.name, x.ndim) for x in products} == {(given or dtype, 2)}
 

@@ -17,6 +17,6 @@ def test_the_loss_matches_a_probe_with_float_images():
     config = jaxdec.default_config()
     config.update(nodes=2, batch_size=4, data={"name": "imagenet2012"})
     config.model.update(name="cnn", channels=(2, 2, 2, 2, 2), dense=2)
-    found = terms._probe(build(config, abstract=True), stored["batch"])[probes.LOSS]
+    found = terms._probe(build(config, abstract=True).program, stored["batch"])[probes.LOSS]
     assert found["finite"]
     assert not probes.differing(stored["probes"][probes.LOSS], found, moved=True)

@@ -28,7 +28,7 @@ def test_all_products_take_float16(name):
     config.update(nodes=2, batch_size=batch, accumulate=1, model=model | {"dtype": "float16"})
     config.topology.update(name="complete", local=None)
     run = build_for(config, targets.find("cuda:t4:1x2"))
-    text = run.lower(0).compile(compiler_options=AHEAD_OF_TIME["cuda"]).as_text()
+    text = run.program.lower(0).compile(compiler_options=AHEAD_OF_TIME["cuda"]).as_text()
     dtypes = dict(re.findall(r"(%[\w.-]+) = (\w+)\[", text))
     lines = re.findall(r'.*(?: dot\(| convolution\(|_target="__cublas|_target="__cudnn).*', text)
     operands = [[dtypes[x] for x in re.findall(r"%[\w.-]+", line)[1:3]] for line in lines]

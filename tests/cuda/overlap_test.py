@@ -44,7 +44,7 @@ def test_an_audit_counts_a_node_that_spans_hosts_and_qualifies_its_verdict():
     config.update(nodes=2, mesh={"data": 2}, wire_dtype="bfloat16", model={"hidden": (256,)})
     with pytest.warns(UserWarning, match="spans hosts.*--config.nodes=4"):
         found = audit(config, targets.find("cuda:rtx4090:4x1").measured("1MB/s", None))
-    assert found.per_step["step_s"] > found.run.model.bytes / 1e6
+    assert found.per_step["step_s"] > found.run.program.model.bytes / 1e6
     results = to_json(found)
     assert results["plan"]["options"]
     assert "A node spans hosts" in results["verdict"]
@@ -173,14 +173,14 @@ def test_the_step_of_a_billion_parameters_holds_two_gradients_and_little_more():
 def with_streams(run, target, dump):
     """Returns the step's schedule, after comparing its streams with those in XLA's own dump."""
     options = AHEAD_OF_TIME["cuda"] | {"xla_dump_to": str(dump), "xla_dump_hlo_as_text": True}
-    module = hlo.Module(run.lower(0).compile(compiler_options=options).as_text())
+    module = hlo.Module(run.program.lower(0).compile(compiler_options=options).as_text())
     [thunks], [names] = (dump.glob(f"*.thunk_{kind}.txt") for kind in ("sequence", "metadata"))
     started = re.findall(r"(\d+): kAsyncStart .*stream=(\w+\[\d+\])", thunks.read_text())
     streams = {int(thunk): stream for thunk, stream in started}
     numbered = re.findall(r'annotation: "(.*)"\s+thunk_id: (\d+)', names.read_text())
     by_name = {name: streams[int(thunk)] for name, thunk in numbered if int(thunk) in streams}
     theirs = [by_name.get(x.name) for _, x in module.scheduled() if module.collective(x)]
-    found = schedule.read(module, run.placement.mesh, target.hosts)
+    found = schedule.read(module, run.program.placement.mesh, target.hosts)
     ours = [x.stream for x in found.transfers]
     assert [x and ours.index(x) for x in ours] == [x and theirs.index(x) for x in theirs]
     return found
@@ -200,9 +200,12 @@ def test_a_sharded_gpt_hides_one_model_per_host_and_moves_its_output_layer_once(
     config.model.update(layers=2, width=512, heads=4, mlp=1024)
     run = build_for(config, target)
     found = with_streams(run, target, tmp_path)
-    assert found.host_bytes == pytest.approx(run.model.bytes, rel=0.01)
+    assert found.host_bytes == pytest.approx(run.program.model.bytes, rel=0.01)
     assert exposed_share(found, target.chip) < 0.05
-    assert sum(x.device_bytes for x in found.transfers if not x.is_gossip) < 2 * run.model.bytes
+    assert (
+        sum(x.device_bytes for x in found.transfers if not x.is_gossip)
+        < 2 * run.program.model.bytes
+    )
     if "data" not in mesh:
         shard = 2 * 32_000 * 512 // 4
         assert sum(x.kind == "all-gather" and x.bytes == shard for x in found.transfers) == 1
@@ -223,7 +226,7 @@ def test_the_streams_and_traffic_of_a_users_model(options, models, is_hidden, tm
     target = targets.find("cuda:a100:4x4")
     run = built(target, nodes=4, **options)
     found = with_streams(run, target, tmp_path)
-    assert found.host_bytes == models * run.model.bytes == run.bytes_sent(0)
+    assert found.host_bytes == models * run.program.model.bytes == run.traffic.bytes_sent(0)
     assert (exposed_share(found, target.chip) < 0.05) == is_hidden
     if "model" in options["mesh"]:
         assert found.holds_up_nodes != is_hidden
@@ -235,6 +238,6 @@ def test_each_part_of_a_sharded_model_leaves_for_both_neighbours_at_once():
     fields = dict(nodes=4, mesh={"model": 2}, topology="ring")
     run = built(target, optimizer=None, algorithm="decentralized_adamw", **fields)
     found = audit_run(run, target).phases[0].schedule
-    assert len(found.gossip) == run.gossip.parts == 3
-    assert found.host_bytes == 2 * run.model.bytes
+    assert len(found.gossip) == run.program.gossip.parts == 3
+    assert found.host_bytes == 2 * run.program.model.bytes
     assert min(found.share_in_flight([x]) for x in found.gossip) > 0.1

@@ -18,11 +18,13 @@ COUNTS = 3, 9, 9, 11
 def test_no_collective_is_in_the_loop(name):
     target = targets.find("cuda:rtx4090:4x1")
     run = built(target, **SIZES, **COMMUNICATION[name], node_microbatches=COUNTS)
-    module = hlo.Module(run.lower(0).compile(compiler_options=AHEAD_OF_TIME["cuda"]).as_text())
+    module = hlo.Module(
+        run.program.lower(0).compile(compiler_options=AHEAD_OF_TIME["cuda"]).as_text()
+    )
     total, in_loops = collectives_in_loops(module)
     assert total > 0
     assert in_loops == 0
-    found = schedule.read(module, run.placement.mesh, target.hosts)
+    found = schedule.read(module, run.program.placement.mesh, target.hosts)
     assert overlap(found) >= (0.03 if name == "allreduce" else 0.95)
     # Six layers have 17 products with their weights, since the input needs no gradient.
     products = max(COUNTS) * 17 * 2 * 32 * 2048**2

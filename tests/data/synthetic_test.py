@@ -94,7 +94,7 @@ def test_a_task_gets_it_in_place_of_a_built_in_dataset():
     task.record_file(config, small_batches.__file__)
     config.data.synthetic = True
     with jax.numpy_rank_promotion("allow"):
-        assert synthetic.is_synthetic(build(config).dataset.train)
+        assert synthetic.is_synthetic(build(config).data.dataset.train)
     assert not synthetic.is_synthetic(data.load("digits").train)
 
 

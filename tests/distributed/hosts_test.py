@@ -52,7 +52,7 @@ def _params(folder):
     assert saved.step == FIELDS["steps"]
     saved.verify()
     here = jax.device_put(0, jax.devices()[0]).sharding
-    like = build(_config()).initial_state()
+    like = build(_config()).program.initial_state()
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=here), like)
     return jax.tree.leaves(saved.restore(like, range(saved.nodes)))
 

@@ -1,6 +1,5 @@
 """On GPUs, asynchronous workers exchange flat messages, and each keeps only its own state."""
 
-import dataclasses
 import os
 import signal
 
@@ -46,12 +45,12 @@ def built(**fields):
 @pytest.mark.slow
 def test_models_in_host_memory_get_the_same_scores():
     run = built(test=X, recalibrate_batches=1)
-    state, rng = run.initial_state(), np.random.default_rng(0)
+    state, rng = run.program.initial_state(), np.random.default_rng(0)
     models = jax.tree.map(
         lambda x: np.float32(x + rng.random(x.shape)), (state.params, state.statistics)
     )
-    expected = run.evaluation()(*models)
-    found = dataclasses.replace(run, processes=host_state.Threads()).evaluation()(*models)
+    expected = run.evaluator.create()(*models)
+    found = run.with_program(processes=host_state.Threads()).evaluator.create()(*models)
     assert found.keys() == expected.keys()
     for name, value in expected.items():
         np.testing.assert_allclose(found[name], value, rtol=1e-5, err_msg=name)

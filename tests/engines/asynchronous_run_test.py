@@ -164,12 +164,17 @@ def test_devices_that_share_a_worker_give_its_gradient_and_replay(tmp_path, caps
         config = asynchronous_config(**fields, **{"mesh.data": shared})
         run = build_run(config)
         (*_, sharding) = shardings.worker_shardings(jax.devices(), shared)
-        state = run.initial_state()
+        state = run.program.initial_state()
         replica = build.replica(
-            run, build.make_update_fn(run), state, worker=3, gradients=0, sharding=sharding
+            run.settings,
+            build.make_update_fn(run.program),
+            state,
+            worker=3,
+            gradients=0,
+            sharding=sharding,
         )
-        _, grads, statistics = node.make_gradient_fn(run)(
-            3, replica.model, build.first_batch(run), 0
+        _, grads, statistics = node.make_gradient_fn(run.program)(
+            3, replica.model, build.first_batch(run.data), 0
         )
         assert {x.sharding for x in jax.tree.leaves((grads, statistics))} == {sharding}
         assert sharding.device_set == set(jax.devices()[-shared:])
@@ -325,9 +330,17 @@ def test_the_schedule_follows_the_global_or_local_step(schedule, step):
     fields = {"schedule.name": "steps", "schedule.boundaries": (1, 2, 3)}
     fields |= {"schedule.warmup_steps": 0}
     run = build_run(asynchronous_config(**SGD, **fields, **{"asynchronous.schedule": schedule}))
-    state, (sharding, *_) = run.initial_state(), shardings.worker_shardings(jax.local_devices())
+    state, (sharding, *_) = (
+        run.program.initial_state(),
+        shardings.worker_shardings(jax.local_devices()),
+    )
     replica = build.replica(
-        run, build.make_update_fn(run), state, worker=0, gradients=0, sharding=sharding
+        run.settings,
+        build.make_update_fn(run.program),
+        state,
+        worker=0,
+        gradients=0,
+        sharding=sharding,
     )
     before, _, statistics = replica.model
     replica.apply(jax.tree.map(jnp.ones_like, before), statistics, number=0, step=3)

@@ -43,7 +43,7 @@ def assert_matches_spmd(name, together, alone):
     config = host_runs.config_of(name, "spmd")
     config.lift = "simulate"
     train_and_evaluate(config, alone)
-    like = run.build(config).abstract_state()
+    like = run.build(config).program.abstract_state()
     ours, theirs = (
         StoredState(folder, host_runs.STEPS).restore(like, range(host_runs.NODES))
         for folder in (together, alone)
@@ -177,13 +177,13 @@ def test_every_algorithm_matches_simulated_nodes(name, monkeypatch):
     config.model.hidden = (16, 8)
     config.update_from_flattened_dict(ALGORITHMS[name])
     built = run.build(config)
-    n, mailbox = config.nodes, Mailbox(built.topology)
-    spread = nodes.stack(built.model.params, n)
+    n, mailbox = config.nodes, Mailbox(built.program.topology)
+    spread = nodes.stack(built.program.model.params, n)
     params = jax.tree.map(lambda x: x + np.random.default_rng(1).normal(size=x.shape), spread)
     params = jax.tree.map(lambda x: x.astype("float32"), params)
-    opt_state = nodes.simulate(built.tx.init, donate_argnums=())(params)
+    opt_state = nodes.simulate(built.program.tx.init, donate_argnums=())(params)
     steppers = [
-        GossipStepper(built, i, *jax.tree.map(lambda x, i=i: x[i], (params, opt_state)))
+        GossipStepper(built.program, i, *jax.tree.map(lambda x, i=i: x[i], (params, opt_state)))
         for i in range(n)
     ]
     for i, stepper in enumerate(steppers):
@@ -191,7 +191,7 @@ def test_every_algorithm_matches_simulated_nodes(name, monkeypatch):
 
     def update(grads, opt_state, params, step, *, phase):
         key = jax.random.fold_in(jax.random.fold_in(jax.random.key(config.seed), step), n)
-        updates, opt_state = built.tx.update(grads, opt_state, params, phase=phase, key=key)
+        updates, opt_state = built.program.tx.update(grads, opt_state, params, phase=phase, key=key)
         return optax.apply_updates(params, updates), opt_state
 
     lifted = nodes.simulate(update, in_axes=(0, 0, 0, None), donate_argnums=())
@@ -199,7 +199,7 @@ def test_every_algorithm_matches_simulated_nodes(name, monkeypatch):
         grads = jax.tree.map(lambda x: jnp.sin(3 * x), params)
         for i, stepper in enumerate(steppers):
             stepper.take(step, jax.tree.map(lambda x, i=i: x[i], grads))
-        phase = built.topology.phase(step)
+        phase = built.program.topology.phase(step)
         params, opt_state = lifted(grads, opt_state, params, step, phase=phase)
     for i, stepper in enumerate(steppers):
         ours = stepper.params, stepper.opt_state

@@ -120,7 +120,9 @@ def test_optax_schedules_follow_the_run(optimizer, schedule, steps, moved):
         asynchronous={"schedule": schedule},
     )
     sharding = shardings.on(jax.devices()[0])
-    replica = build.replica(run, build.make_update_fn(run), run.initial_state(), 0, 0, sharding)
+    replica = build.replica(
+        run, build.make_update_fn(run), run.program.initial_state(), 0, 0, sharding
+    )
     before, _, statistics = replica.model
     for number, step in enumerate(steps):
         replica.apply(jax.tree.map(jnp.ones_like, before), statistics, number, step)

@@ -43,7 +43,7 @@ def some_links(step):
 
 def total(rule, **fields):
     run = built(after_sgd(rule), **dict(steps=STEPS, lift="simulate") | fields)
-    return run.bytes_until(STEPS) * NODES
+    return run.traffic.bytes_until(STEPS) * NODES
 
 
 def test_other_messages_do_not_follow_the_graph():
@@ -72,7 +72,7 @@ def test_calls_of_other_sizes_count_with_their_own_rounds():
 
     links = [2 * (t % 3) for t in range(2 * STEPS - 2)]
     run = built(after_sgd(rule), topology=some_links, steps=STEPS, lift="simulate")
-    sent = run.bytes_until(STEPS - 1) * NODES
+    sent = run.traffic.bytes_until(STEPS - 1) * NODES
     assert sent == pytest.approx(MODEL * sum(links[::2]) + 4 * sum(links[1::2]))
 
 

@@ -129,7 +129,7 @@ def test_a_run_that_is_too_large_names_settings_that_fit(fields, tmp_path, monke
     fields = fields | {"model.quantize": None, "data.context": 512, "batch_size": 16}
 
     def size(changes):
-        return device_memory.needed(build(configured(fields | changes, ""), abstract=True))
+        return device_memory.needed(build(configured(fields | changes, ""), abstract=True).program)
 
     available = size({}) // 3
     monkeypatch.setattr(device_memory, "limit", lambda: available)
@@ -183,7 +183,7 @@ def test_fewer_nodes_come_before_shorter_rows(available, advice, fields, tmp_pat
     config = configured(fields)
     config.local_steps = 2
     with pytest.raises(ConfigError, match=advice):
-        device_memory.check(build(config, abstract=True), lambda x: build(x, abstract=True))
+        device_memory.check(build(config, abstract=True).program, lambda x: build(x, abstract=True))
 
 
 @pytest.mark.weekly("simulate-True")
@@ -263,7 +263,9 @@ def test_a_copy_that_does_not_fit_goes_to_the_cpu(used, device, monkeypatch):
 def test_peers_that_compute_in_different_dtypes_agree(fields):
     def probe(dtype):
         run = build(configured(fields | {"model.dtype": dtype, "data.context": 32}), abstract=True)
-        return probes.probe_loss(run.objective, run.abstract_batch(), probes.synthetic_batch(run))
+        return probes.probe_loss(
+            run.program.objective, run.program.abstract_batch(), probes.synthetic_batch(run.program)
+        )
 
     assert not probes.differing(probe("float32"), probe("bfloat16"), moved=True)
 
@@ -271,7 +273,7 @@ def test_peers_that_compute_in_different_dtypes_agree(fields):
 def test_the_dtype_auto_is_that_of_the_devices_to_compile_for(fields, monkeypatch):
     monkeypatch.setattr(blocks, "fast_dtype", lambda x: "bfloat16" if x.id else "float32")
     built = [build(configured(fields), abstract=True, devices=[x]) for x in jax.devices()[:2]]
-    assert [x.origin.dtype for x in built] == ["float32", "bfloat16"]
+    assert [x.program.origin.dtype for x in built] == ["float32", "bfloat16"]
 
 
 def test_exports_read_only_the_weights_that_they_need(run, fields, tmp_path):

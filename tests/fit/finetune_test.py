@@ -267,9 +267,9 @@ def test_lora_refuses_untrained_tokens(row, files, tmp_path):
 
 def test_many_passes_over_few_rows_get_advice(files):
     run = build.build(small(files, steps=1000))
-    steps = 3 * len(run.dataset.train) // 4
-    assert tuning_checks.repetition(run).endswith(f"take 3 passes with steps={steps}")
-    assert tuning_checks.repetition(build.build(small(files, steps=steps))) is None
+    steps = 3 * len(run.data.dataset.train) // 4
+    assert tuning_checks.repetition(run.data).endswith(f"take 3 passes with steps={steps}")
+    assert tuning_checks.repetition(build.build(small(files, steps=steps)).data) is None
 
 
 def test_a_float32_export_of_bfloat16_weights_keeps_small_updates():
@@ -312,7 +312,7 @@ def test_epochs_on_the_command_line(files, tmp_path):
     flags = [f"--config.{name}={value}" for name, value in fields.items() if name != "steps"]
     command = "train", "--config=finetune", f"--workdir={tmp_path}", *flags
     assert runs.call(*command, "--config.epochs=0.5").returncode == 0
-    rows = len(build.build(small(files)).dataset.train)
+    rows = len(build.build(small(files)).data.dataset.train)
     assert runs.summary(tmp_path)["steps"] == -(-rows // 8)
     assert "conflict" in runs.call(*command, "--config.epochs=1", "--config.steps=2").stderr
     assert "must be a positive number" in runs.call(*command, "--config.epochs=x").stderr

@@ -169,7 +169,7 @@ def test_a_built_in_model_takes_zeros_only_if_its_algorithm_tolerates_them(name,
     config = jaxdec.default_config()
     config.model.name, config.model.dtype, config.algorithm.name = "cnn", "float16", name
     config.topology.name = "complete"
-    made = build(config, abstract=True).objective
+    made = build(config, abstract=True).program.objective
     assert (made.scales_loss, made.repeats_overflows) == (True, repeats)
 
 

@@ -155,7 +155,7 @@ def test_a_networkx_graph_is_ordered_by_label_and_may_be_disconnected():
 
 def test_only_a_mesh_limits_the_number_of_graphs():
     graph = topology.from_matrices(list(map(random_graph, range(200))))
-    assert run_of(topology=graph).executables == 1
+    assert run_of(topology=graph).program.executables == 1
     for given in (graph, random_graph):
         with pytest.raises(ConfigError, match=r"200 distinct .* set config.lift='simulate'"):
             run_of(topology=given, steps=200, lift="mesh")

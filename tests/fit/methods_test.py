@@ -69,7 +69,7 @@ def test_hierarchical_gossip_takes_periods_and_the_step():
     methods.des_loc()
     graph = topology.hierarchical(topology.complete(2), 2)
     fields = {"algorithm": PERIODS, "topology": graph, "lift": "mesh"}
-    assert built("des_loc", **fields).gossip.local_axis == "local"
+    assert built("des_loc", **fields).program.gossip.local_axis == "local"
     expected = methods.des_loc_models(Mixing(graph.matrix), STEPS, **PERIODS)
     check(fit("des_loc", steps=STEPS, **fields), expected)
 
@@ -78,10 +78,15 @@ def test_long_periods_need_no_more_programs_and_other_steps_have_no_collective()
     methods.des_loc()
     periods = {"kx": 256, "ku": 768, "kv": 1536}
     run = built("des_loc", algorithm=periods, topology="ring", lift="mesh", steps=10)
-    assert (sorted(set(run.phases)), len(run.phases)) == ([0, 255, 767, 1535], 1536)
+    assert (sorted(set(run.program.phases)), len(run.program.phases)) == ([0, 255, 767, 1535], 1536)
     one = 2 * 4 * SIZE
-    assert [run.bytes_until(t) for t in (255, 256, 1536, 3072)] == [0, one, 9 * one, 18 * one]
-    sent = [hlo.collectives(run.lower(phase).compile().as_text()) for phase in (0, 1535)]
+    assert [run.traffic.bytes_until(t) for t in (255, 256, 1536, 3072)] == [
+        0,
+        one,
+        9 * one,
+        18 * one,
+    ]
+    sent = [hlo.collectives(run.program.lower(phase).compile().as_text()) for phase in (0, 1535)]
     assert sent == [{}, {"collective-permute": 3 * one}]
 
 
@@ -165,7 +170,7 @@ def test_each_step_gets_a_phase_that_decides_as_the_step_would(name):
     condition, graph = CONDITIONS[name], topology.with_mean(RING, 50)
     run = built(sometimes(condition), topology=graph, steps=3000)
     for t in range(3000):
-        phase = run.phases[t % len(run.phases)]
+        phase = run.program.phases[t % len(run.program.phases)]
         assert condition(phase) == condition(t)
         assert not condition(t) or graph.phase(phase) == graph.phase(t)
 
@@ -224,7 +229,7 @@ def test_bytes_are_those_of_the_calls_in_loops_and_branches():
     keys = (jax.random.fold_in(jax.random.key(3), t) for t in range(STEPS))
     heads = [int(jax.random.bernoulli(jax.random.fold_in(key, NODES))) for key in keys]
     calls = np.cumsum([3 + (t % 5 == 1) + heads[t] for t in range(STEPS)])
-    assert [run.bytes_until(t + 1) for t in range(STEPS)] == (2 * 4 * SIZE * calls).tolist()
+    assert [run.traffic.bytes_until(t + 1) for t in range(STEPS)] == (2 * 4 * SIZE * calls).tolist()
 
 
 def decaying(gossip, learning_rate=None):
@@ -314,9 +319,9 @@ def test_the_counter_of_a_schedule_advances_on_absent_nodes():
     jaxdec.algorithms.register("counting", counting)
     with pytest.warns(UserWarning, match="the counter '1' .* stops while a node is absent"):
         run = built("counting", participation=0.5, steps=6, lift="simulate")
-    state, step = run.initial_state(), run.train_step()
-    for t, batch in zip(range(6), run.batches(), strict=False):
-        state, _ = step(state, batch, phase=run.phases[t % len(run.phases)])
+    state, step = run.program.initial_state(), run.program.train_step()
+    for t, batch in zip(range(6), run.data.batches(), strict=False):
+        state, _ = step(state, batch, phase=run.program.phases[t % len(run.program.phases)])
     present = sum(Mixing(None, 0.5).present(t) for t in range(6))
     np.testing.assert_array_equal(jax.tree.leaves(state.opt_state), [[6] * NODES, present])
 

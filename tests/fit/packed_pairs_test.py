@@ -54,11 +54,11 @@ def plain(tmp_path_factory):
 
 def test_a_run_gives_its_true_counts():
     run = build(config_of(steps=1000))
-    said = "\n".join(introduction.lines(run))
+    said = "\n".join(introduction.lines(run.data))
     assert "4,096 training examples" in said
     # Each node fills 683 rows, so a step takes 8 of 1,366.
     assert "1,000 steps of 160 tokens per language (144 without padding), 5.86 epochs" in said
-    assert run.executables == 1
+    assert run.program.executables == 1
 
 
 @pytest.mark.slow

@@ -93,7 +93,7 @@ def on_own_mesh():
 )
 def test_annotations_choose_the_sharded_axis(framework, names, style, spec):
     with nn.logical_axis_rules([("embed", "model"), ("mlp", None)]):
-        specs = named_leaves(make_run(framework(names), model_parallel=style).gossip.specs)
+        specs = named_leaves(make_run(framework(names), model_parallel=style).program.gossip.specs)
     assert specs["up.kernel"] == spec
     assert specs["down.kernel"] == (P("model") if style == "fsdp" else P())
 
@@ -142,15 +142,15 @@ def test_a_sharded_run_resumes_loads_and_matches_the_simulation(make, fields, tm
 def test_no_device_holds_a_whole_initial_mean_or_frozen_matrix():
     before = jax.live_arrays()
     run = make_run(Nnx, trainable=is_head)
-    state = run.initial_state()
-    mean, _ = run.evaluation().mean_model(state.params, state.statistics)
+    state = run.program.initial_state()
+    mean, _ = run.evaluator.create().mean_model(state.params, state.statistics)
     new = {id(x): x for x in jax.live_arrays()}
     for x in before:
         new.pop(id(x), None)
     assert id(named_leaves(mean)["down.kernel"]) in new
     assert max(x.addressable_data(0).size for x in new.values()) == 24 * 200 // 4
     for name in ("parameters", "frozen"):
-        text = run.lower_initialization()[name].compile().as_text()
+        text = run.program.lower_initialization()[name].compile().as_text()
         assert "200,24]" not in text
         assert "24,200]" not in text
 
@@ -158,7 +158,10 @@ def test_no_device_holds_a_whole_initial_mean_or_frozen_matrix():
 @pytest.mark.slow
 def test_one_process_can_shard_a_model_over_different_meshes():
     for shards in (2, 4):
-        assert f'"model"={shards}' in make_run(Linen(), mesh={"model": shards}).lower(0).as_text()
+        assert (
+            f'"model"={shards}'
+            in make_run(Linen(), mesh={"model": shards}).program.lower(0).as_text()
+        )
 
 
 LAYERS, WIDTH = 48, 96
@@ -198,10 +201,12 @@ def test_fsdp_gathers_one_layer_of_a_users_scan_at_a_time(model):
     trained = []
     for lift in ("simulate", "mesh"):
         run = make_run(model, optax.sgd(10.0), wide_loss, lift=lift)
-        batch = run.placement.put_batch(next(run.batches()))
-        trained.append(run.train_step()(run.initial_state(), batch, phase=0)[0].params)
+        batch = run.program.placement.put_batch(next(run.data.batches()))
+        trained.append(
+            run.program.train_step()(run.program.initial_state(), batch, phase=0)[0].params
+        )
     jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-6), *trained)
-    for lowered in (run.lower(0), *run.lower_evaluation().values()):
+    for lowered in (run.program.lower(0), *run.evaluator.lower().values()):
         shapes = re.findall(r"f32\[([\d,]+)\]", lowered.compile().as_text())
         largest = max(math.prod(map(int, shape.split(","))) for shape in shapes)
         assert largest == LAYERS * WIDTH**2 // 4
@@ -225,9 +230,9 @@ def test_any_optimizer_state_is_sharded(name):
     states = []
     for lift in ("simulate", "mesh"):
         run = make_run(Linen(), OPTIMIZERS[name], lift=lift)
-        state, step = run.initial_state(), run.train_step()
-        for batch in run.batches():
-            state, _ = step(state, run.placement.put_batch(batch), phase=0)
+        state, step = run.program.initial_state(), run.program.train_step()
+        for batch in run.data.batches():
+            state, _ = step(state, run.program.placement.put_batch(batch), phase=0)
         states.append(state.params)
     jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-4), *states)
     large = [x for x in jax.tree.leaves(state.opt_state) if x.size >= 2 * 24 * 200]
@@ -242,8 +247,8 @@ def test_the_mean_model_sees_each_test_batch_on_one_node():
         return jax.lax.pmean(w * jnp.mean(x**2), "node") ** 2
 
     run = make_run(jnp.ones(()), loss=watched, nodes=4, mesh={}, eval_batch=5)
-    params = run.placement.put({"value": np.float32([0, 1, 3, 4])})
-    scores = run.evaluation()(params, {})
+    params = run.program.placement.put({"value": np.float32([0, 1, 3, 4])})
+    scores = run.evaluator.create()(params, {})
     jax.effects_barrier()
     assert seen.count((2.0, 5)) == seen.count((3.0, 5)) == 8
     losses = [(2 * np.mean(X[i : i + 5] ** 2)) ** 2 for i in range(0, 43, 5)]
@@ -252,16 +257,16 @@ def test_the_mean_model_sees_each_test_batch_on_one_node():
 
 @pytest.mark.slow
 def test_the_default_test_batch_shrinks_to_the_training_microbatch(monkeypatch):
-    assert make_run(Linen()).eval_rows == 1000
+    assert make_run(Linen()).evaluator.rows == 1000
     monkeypatch.setattr(eval_batches, "SMALL_BYTES", 1000)
     run = make_run(Linen(), batch_size=32, accumulate=2)
-    assert [len(batch) for batch in run.evaluation().batches] == [8] * 5 + [2, 1]
+    assert [len(batch) for batch in run.evaluator.create().batches] == [8] * 5 + [2, 1]
     step, *others = (
         each.compile().memory_analysis().temp_size_in_bytes
-        for each in (run.lower(0), *run.lower_evaluation().values())
+        for each in (run.program.lower(0), *run.evaluator.lower().values())
     )
     assert max(others) <= step
-    assert make_run(Linen(), eval_batch=30).eval_rows == 30
+    assert make_run(Linen(), eval_batch=30).evaluator.rows == 30
 
 
 JOB = """

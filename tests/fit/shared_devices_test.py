@@ -170,7 +170,7 @@ def test_local_work_stays_on_its_device(local):
 
 def nodes_per_device(**options):
     request = arguments.parse(W, loss, train=X, **dict(nodes=N, topology="ring") | options)
-    return request.build(None).placement.nodes_per_device
+    return request.build(None).program.placement.nodes_per_device
 
 
 def test_auto_shares_accelerators_unless_the_model_is_tiny(monkeypatch):
@@ -193,4 +193,4 @@ def test_an_audit_finds_two_models_per_device():
     config.update(nodes=N, topology={"name": "ring"})
     run = audit.build_for(config, target := targets.find("cpu:4"))
     found = audit.audit_run(run, target, all_stages=True)
-    assert sum(x.bytes for x in found.phases[0].schedule.gossip) == 2 * run.model.bytes
+    assert sum(x.bytes for x in found.phases[0].schedule.gossip) == 2 * run.program.model.bytes

@@ -71,7 +71,7 @@ def models(result):
 def rows_by_step():
     """Yields each node's rows, as [microbatches, rows]. They are cut from equal shares."""
     numbered = ArrayExamples(np.arange(96), np.zeros(96))
-    parts = built(node_microbatches=None).parts
+    parts = built(node_microbatches=None).data.parts
     for batch in map(NodeBatches(numbered, parts, 6, 0, STEPS).__getitem__, range(STEPS)):
         microbatches = [own[j::ACCUMULATE] for own in batch["inputs"] for j in range(ACCUMULATE)]
         yield np.split(np.array(microbatches), np.cumsum(COUNTS)[:-1])
@@ -201,7 +201,7 @@ def test_the_compiled_loop_has_no_collective(name, monkeypatch):
     monkeypatch.setattr(communication, "overlaps_gradient", lambda *_: name == "float32")
     sizes = {"accumulate": 6, "batch_size": 24, "node_microbatches": (2, 10, 4, 8)}
     run = built(weighted, lift="mesh", **sizes, **COMMUNICATION[name])
-    total, in_loops = collectives_in_loops(hlo.Module(run.lower(0).compile().as_text()))
+    total, in_loops = collectives_in_loops(hlo.Module(run.program.lower(0).compile().as_text()))
     assert total > 0
     assert in_loops == 0
 
@@ -259,7 +259,7 @@ def test_another_engine_refuses_counts():
 def measured(monkeypatch, seconds):
     monkeypatch.setattr(balance, "microbatch_seconds", lambda run: np.array(seconds))
     run = built(lift="mesh", node_microbatches="measured", accumulate=5, batch_size=40)
-    return balance.with_measured_shares(run).shares
+    return balance.with_measured_shares(run).program.shares
 
 
 @pytest.mark.parametrize(

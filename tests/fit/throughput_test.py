@@ -13,7 +13,7 @@ import jaxdec
 from jaxdec.training.build import build
 from jaxdec.training.reporting import throughput
 from jaxdec.training.reporting.throughput import BatchClock, Tally, WorkCounter, count_tokens
-from jaxdec.training.run import TrainStep
+from jaxdec.training.train_step import TrainStep
 from jaxdec.xla import flops
 from tests.support.card import Card
 
@@ -199,9 +199,9 @@ def _gpt(**fields):
 def test_the_flops_of_a_gpt_are_six_per_parameter_and_token_and_those_of_attention(fields):
     run = _gpt(**fields)
     tally = WorkCounter(run)(
-        jax.tree.map(lambda x: np.ones(x.shape, x.dtype), run.abstract_batch())
+        jax.tree.map(lambda x: np.ones(x.shape, x.dtype), run.program.abstract_batch())
     )
-    parameters = sum(x.size for x in jax.tree.leaves(run.model.params))
+    parameters = sum(x.size for x in jax.tree.leaves(run.program.model.params))
     attention = 12 * 3 * 256 * 64  # 12 × layers × width × context, as in PaLM (arXiv 2204.02311)
     assert tally.tokens == 8 * 64
     expected = (6 * parameters + attention) * tally.tokens
@@ -210,7 +210,8 @@ def test_the_flops_of_a_gpt_are_six_per_parameter_and_token_and_those_of_attenti
 
 def test_a_short_wait_or_one_hiccup_gives_no_warning_but_a_late_slowdown_does():
     notes = []
-    meter = throughput.Throughput(_gpt(**{"model.layers": 1}), notes.append)
+    run = _gpt(**{"model.layers": 1})
+    meter = throughput.Throughput(run.program, run.data, notes.append)
     meter.lap(Tally(batches=2, seconds=0.5, waited=0.4), 1.0)
     for waited in [0] * 1000 + [5] + [0] * 10:
         figures = meter.lap(Tally(batches=2, seconds=10, waited=waited), 1.0)

@@ -14,7 +14,7 @@ from jaxdec import Gossip, algorithms, topology
 from jaxdec.distributed.world import connect
 from jaxdec.engines.host.exchange import Exchange
 from jaxdec.engines.host.rounds import Rounds
-from jaxdec.engines.host.stages import Program
+from jaxdec.engines.host.stages import StagedProgram
 from jaxdec.errors import ConfigError
 
 N = 3
@@ -23,7 +23,7 @@ STAR = Gossip(topology.star(N))  # It has irregular weights and idle nodes.
 
 
 def program_of(f, exchange, *args, **options):
-    return Program(jax.make_jaxpr(f, axis_env=[("node", N)])(*args), exchange, **options)
+    return StagedProgram(jax.make_jaxpr(f, axis_env=[("node", N)])(*args), exchange, **options)
 
 
 def transforms():

@@ -39,8 +39,10 @@ def replica_of(outer="diloco", wire=None, protocol=PROTOCOL):
     config.topology.name = "complete"
     config.algorithm.update(name="dmsgd", learning_rate=0.1)
     run = build(config, Task(model(), loss, ROWS, ROWS))
-    batches = run.node_batches([0])
-    return kinds.replica(run, states.initial(run), "peer", lambda _, i: batches[i], protocol)
+    batches = run.data.node_batches([0])
+    return kinds.replica(
+        run.program, states.initial(run.program), "peer", lambda _, i: batches[i], protocol
+    )
 
 
 def copies(arrays):

@@ -11,7 +11,7 @@ import pytest
 
 from jaxdec.tools import token_cost
 from jaxdec.tools.runtime import spmd
-from jaxdec.training.run import TrainStep
+from jaxdec.training.train_step import TrainStep
 from jaxdec.xla import late_gather, streams
 from tests.support import runs
 
@@ -43,9 +43,11 @@ def test_a_machine_with_fewer_devices_than_nodes_is_checked_too():
 def test_rates_count_all_devices_and_the_verdict_weighs_steps_by_tokens(monkeypatch):
     time_steps = spmd.time_steps
 
-    def timed(run, *args):
-        seconds, metrics = time_steps(run, *args)
-        return seconds * {"int2": 100, "int4": 105}.get(run.config.wire_dtype, 200), metrics
+    def timed(program, *args):
+        seconds, metrics = time_steps(program, *args)
+        return seconds * {"int2": 100, "int4": 105}.get(
+            program.settings.config.wire_dtype, 200
+        ), metrics
 
     monkeypatch.setattr(
         spmd, "_timed", lambda f, x, **k: (jax.block_until_ready(f(x, **k)), 1e-3)[1]

@@ -176,7 +176,7 @@ def test_a_sick_pod_is_named(monkeypatch, capsys):
 
 
 def test_all_reduce_has_no_exchanges_to_check():
-    assert pod_check.sources(build(_config(**{"algorithm.name": "allreduce"}))) == {}
+    assert pod_check.sources(build(_config(**{"algorithm.name": "allreduce"})).program) == {}
 
 
 def test_doctests_of_the_check():
@@ -505,7 +505,7 @@ def test_the_slurm_files_of_other_engines_pass_shellcheck(engine):
         (["--processes=2", "sweep"], "'sweep' cannot be launched"),
         (["--config=quickstart", "train"], "--config=quickstart sizes a job file"),
         (["--print=slurm", "--config.nodes=4"], "--config.nodes=4 needs a config"),
-        (["--print=slurm", "--config=gpt2"], "--config=gpt2 is neither a file nor a recipe"),
+        (["--print=slurm", "--config=gpt2"], "--config=gpt2 is no file, recipe or workdir"),
         (["--print=slurm", "--config=gpt2_small", "--devices=3"], "5 hosts with 3 GPUs each do"),
         (["--print=slurm", "--config=gpt2_small", "--config.nodes=6"], "config: topology"),
         (["--print=jobset", "--config=adpsgd_imagenet"], "--print=jobset cannot start"),

@@ -86,7 +86,7 @@ def test_the_plan_sends_sparse_updates_to_every_other_node(tmp_path):
     [own] = [x for x in found if x.is_own]
     config = quickstart.get_config()
     config.update_from_flattened_dict(fields | {"nodes": 4})
-    sent = build(config, abstract=True).mean_bytes_sent()
+    sent = build(config, abstract=True).traffic.mean_bytes_sent()
     assert own.name == "complete, H=4, delay=0, sparse"
     assert (own.seconds, own.nic_bytes) == pytest.approx((0.001 + sent / 1e6, sent))
 

@@ -64,7 +64,7 @@ def test_a_card_without_bfloat16_is_told_the_flag_for_float16(monkeypatch):
     monkeypatch.setattr(precision, "lacks_bfloat16", lambda device: True)
     config = jaxdec.default_config()
     config.model.name = "cnn"
-    remedies = memory._activation_remedies(build(config, abstract=True), "step")
+    remedies = memory._activation_remedies(build(config, abstract=True).evaluator, "step")
     assert "config.model.dtype=float16" in remedies
     config.model.dtype = "bfloat16"
     with pytest.warns(UserWarning, match="--config.model.dtype=float16"):
@@ -77,7 +77,7 @@ def test_peers_keep_no_scale_and_warn_of_float16():
     request = arguments.parse(model, lambda w, x: (w * x).mean(), **options)
     with pytest.warns(UserWarning, match="float16, but peers do not scale the loss"):
         run = build(request.config, request.task)
-    assert not jax.tree.leaves(run.abstract_state().statistics)
+    assert not jax.tree.leaves(run.program.abstract_state().statistics)
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ from jaxdec.runtime_model.model import OVERLAPS, Work, ends, step_seconds
 from jaxdec.runtime_model.network import Link, Network, Round
 from jaxdec.tools.runtime import calibrate, options, report, traces
 from jaxdec.tools.runtime.profile import load
-from jaxdec.training.run import TrainStep
+from jaxdec.training.train_step import TrainStep
 from tests import ROOT
 from tests.references.step_time import least_seconds
 from tests.support import runs

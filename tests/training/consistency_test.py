@@ -221,4 +221,4 @@ def test_the_same_run_is_let_through():
     processes = Recorded()
     for _ in range(2):
         run = _say(processes)
-    assert jax.tree.leaves(run.model.params)[0].shape == ()
+    assert jax.tree.leaves(run.program.model.params)[0].shape == ()

@@ -16,7 +16,7 @@ from jaxdec.training import device_memory
 from jaxdec.training.build import build
 from jaxdec.training.configuration import sharing
 from jaxdec.training.identity import probes
-from jaxdec.training.run import Run
+from jaxdec.training.program import Program
 from jaxdec.xla import cache, memory
 from jaxdec.xla.dispatch import Lifted
 from tests.support.card import Card
@@ -113,12 +113,12 @@ def test_the_first_process_compiles_the_step_for_every_batch_shape(monkeypatch):
     config.update(nodes=2, lift="mesh", topology={"name": "complete", "local": None})
     run, lowered = build(config, abstract=True), []
     monkeypatch.setattr(cache, "is_shared", lambda: True)
-    monkeypatch.setattr(Run, "lower_packed", lambda _, phase, shape: (phase, shape))
+    monkeypatch.setattr(Program, "lower_packed", lambda _, phase, shape: (phase, shape))
     monkeypatch.setattr(device_memory, "_compile_once", lowered.extend)
     monkeypatch.setattr(Lifted, "peak_memory", lambda *_, phase: 0)
-    device_memory.of_steps(run, [0, 1])
-    assert run.batch_shapes > 1
-    assert lowered == [(phase, i) for phase in (0, 1) for i in range(run.batch_shapes)]
+    device_memory.of_steps(run.program, [0, 1])
+    assert run.program.batch_shapes > 1
+    assert lowered == [(phase, i) for phase in (0, 1) for i in range(run.program.batch_shapes)]
 
 
 def test_probes_may_round_differently_on_the_same_gpu(monkeypatch):

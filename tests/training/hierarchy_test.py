@@ -165,4 +165,4 @@ def test_a_group_includes_all_devices_of_its_nodes():
     config.topology.update(name="hierarchical", outer="complete")
     host_of = {device: device.id // 4 for device in jax.devices()}
     run = build(config, abstract=True, host_of=host_of)
-    assert dict(run.placement.mesh.shape) == {"node": 2, "local": 2, "data": 2}
+    assert dict(run.program.placement.mesh.shape) == {"node": 2, "local": 2, "data": 2}

@@ -11,8 +11,8 @@ import pytest
 import jaxdec
 from jaxdec.training import arguments, packed_state
 from jaxdec.training.build import build
-from jaxdec.training.run import TrainStep
 from jaxdec.training.state import TrainState
+from jaxdec.training.train_step import TrainStep
 
 pytestmark = pytest.mark.oldest
 
@@ -46,10 +46,13 @@ def test_a_state_comes_back_with_its_bits_types_and_shardings():
         "empty": np.zeros((2, 0), np.float32),
         "long": RNG.normal(size=(2, packed_state.MAX_LENGTH + 1)).astype("f"),
     }
-    own = run.placement.put(arrays) | {"none": None}
+    own = run.program.placement.put(arrays) | {"none": None}
     others = {"key": jax.random.split(jax.random.key(0)), "weak": jnp.full(2, 0.5)}
-    own |= jax.device_put(others, run.placement.stacked)
-    state, step = dataclasses.replace(run.initial_state(), statistics=own), run.train_step()
+    own |= jax.device_put(others, run.program.placement.stacked)
+    state, step = (
+        dataclasses.replace(run.program.initial_state(), statistics=own),
+        run.program.train_step(),
+    )
     packed = step.pack(state)
     assert sorted(x.dtype.name for x in packed.buffers) == [
         *("bfloat16", "bool", "float32", "float32", "int32")  # Weak types have their own.
@@ -67,15 +70,15 @@ def test_a_state_comes_back_with_its_bits_types_and_shardings():
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_step_takes_either_form_and_compiles_the_audited_program_once(layout):
     run = built(optimizer=optax.sgd(1.0, momentum=0.9), **LAYOUTS[layout])
-    step, batches = run.train_step(), run.batches()
-    plain, packed = run.initial_state(), step.pack(run.initial_state())
+    step, batches = run.program.train_step(), run.data.batches()
+    plain, packed = run.program.initial_state(), step.pack(run.program.initial_state())
     for _ in range(3):
-        batch = run.put_batch(next(batches))
+        batch = run.program.put_batch(next(batches))
         plain, _ = step(plain, batch, phase=0)
         packed, _ = step(packed, batch, phase=0)
     assert isinstance(plain, TrainState)
     assert step.jitted_for(packed)._cache_size() == 1
-    assert step.lower(packed, batch, phase=0).as_text() == run.lower_packed(0).as_text()
+    assert step.lower(packed, batch, phase=0).as_text() == run.program.lower_packed(0).as_text()
     for new, old in zip(*map(jax.tree.leaves, (step.unpack(packed), plain)), strict=True):
         assert new.sharding.is_equivalent_to(old.sharding, old.ndim)
         np.testing.assert_allclose(new, old, rtol=1e-5, atol=1e-6)

@@ -134,9 +134,9 @@ def test_a_call_is_short_enough_for_ctrl_c(step_seconds, log_every, monkeypatch)
     monkeypatch.setattr(step_loop, "CALL_SECONDS", 0.25)
     intervals = dict(log_every=log_every, eval_every=10**6, checkpoint_every=10**6)
     settings = types.SimpleNamespace(steps=2000, profile_steps=0, keep_every=None, **intervals)
-    run, loop = types.SimpleNamespace(settings=settings), types.SimpleNamespace(capacity=100)
+    loop = types.SimpleNamespace(capacity=100)
     now, busy_until, taken = 0.0, 0.0, []
-    pace = step_loop.Pace(run, loop, lambda: now)
+    pace = step_loop.Pace(settings, loop, lambda: now)
     while sum(taken) < 2000:
         taken.append(pace.next_count(sum(taken)))
         now = max(now + 1e-4, busy_until)  # The host waits for the previous call.

@@ -77,9 +77,13 @@ def train_one_step(weights, loss, tx=None):
     fields = dict(nodes=1, mesh={"model": 8}, batch_size=8, eval_batch=8, steps=1)
     config, optimizer = arguments.make_config(tx, fields)
     run = build(config, jaxdec.Task(weights, loss, X, X), optimizer)
-    step = run.lower(0).compile()
-    state, _ = step(run.initial_state(), run.placement.put_batch(X[None]), run.model.frozen)
-    trained = run.model.bind(jax.tree.map(lambda x: np.asarray(x)[0], state.params), {}, {})
+    step = run.program.lower(0).compile()
+    state, _ = step(
+        run.program.initial_state(),
+        run.program.placement.put_batch(X[None]),
+        run.program.model.frozen,
+    )
+    trained = run.program.model.bind(jax.tree.map(lambda x: np.asarray(x)[0], state.params), {}, {})
     expected, _ = tx.update(jax.grad(loss)(weights, X), tx.init(weights), weights)
     assert np.isfinite(expected).all()
     np.testing.assert_allclose(np.subtract(trained, weights), expected, atol=1e-5)
@@ -111,7 +115,7 @@ def test_a_device_needs_less_temporary_memory_than_one_model(name):
     run, step = train_one_step(weights, lambda ws, x: jnp.mean(apply(ws, x) ** 2))
     assert temporary_models(step) < 0.8  # Gathering all weights first takes 1.3 to 4.2.
     if name == "unrolled":
-        assert all(temporary_models(x.compile()) < 0.2 for x in run.lower_evaluation().values())
+        assert all(temporary_models(x.compile()) < 0.2 for x in run.evaluator.lower().values())
 
 
 @pytest.mark.slow

@@ -208,8 +208,8 @@ def test_every_round_in_parts_is_traced(fields, monkeypatch):
     config.lift = "mesh"
     config.update_from_flattened_dict(fields)
     run = build(config, abstract=True)
-    for phase in set(run.phases):
-        run.lower(phase)
+    for phase in set(run.program.phases):
+        run.program.lower(phase)
 
 
 def test_permutes_still_ask_to_start_early():

@@ -26,13 +26,14 @@ from jaxdec.training import schedules
 from jaxdec.training.configuration.communication import worker_options
 from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.loop.run_context import RunContext
+from jaxdec.training.program import Program
 from jaxdec.training.reporting.throughput import WorkCounter
-from jaxdec.training.run import Run
+from jaxdec.training.run_data import RunData
 from jaxdec.training.state import TrainState
 
 
 def replica(
-    run: Run,
+    settings: Settings,
     update: Update,
     state: TrainState,
     worker: int,
@@ -44,7 +45,7 @@ def replica(
     """Creates the `Replica` that holds one worker's model and optimizer state.
 
     Args:
-      run: The run.
+      settings: The run's settings.
       update: The function that applies a gradient, from `make_update_fn`.
       state: The training state, with a leading axis of workers.
       worker: The index of the worker along that axis.
@@ -54,7 +55,7 @@ def replica(
     """
     every = Model(state.params, state.opt_state, state.statistics)
     model = jax.device_put(jax.tree.map(lambda x: x[worker], every), sharding)
-    mode, pairing = run.settings.asynchronous.mode, pairwise_average(run.settings, is_flat=is_flat)
+    mode, pairing = settings.asynchronous.mode, pairwise_average(settings, is_flat=is_flat)
     return Replica(model, update, mode, gradients, pairing, passes_count=True)
 
 
@@ -64,45 +65,49 @@ def pairwise_average(settings: Settings, *, is_flat: bool = False) -> PairwiseAv
     return kind(settings.wire_dtype, settings.seed, settings.has_infinite)
 
 
-def make_update_fn(run: Run, *, donate: bool = False, sets_schedules: bool = True) -> Update:
+def make_update_fn(
+    program: Program, *, donate: bool = False, sets_schedules: bool = True
+) -> Update:
     """Returns a jitted function that applies the run's optimizer to one worker, without gossip.
 
     With `donate`, the function reuses the memory of the gradient and the optimizer state. With
     `sets_schedules`, the schedules in an optax transform follow `asynchronous.schedule` too.
     """
-    alone = Gossip(topology.isolated(run.settings.nodes))
-    shared = run.settings.schedule
-    is_shared = run.settings.asynchronous.schedule == "global"
+    alone = Gossip(topology.isolated(program.settings.nodes))
+    shared = program.settings.schedule
+    is_shared = program.settings.asynchronous.schedule == "global"
     sets_schedules = sets_schedules and is_shared
-    if sets_schedules and run.processes.is_first and (unknown := schedules.unknown_in(run)):
+    if sets_schedules and program.processes.is_first and (unknown := schedules.unknown_in(program)):
         errors.warn(
             f"asynchronous.schedule='global' does not reach a schedule in {', '.join(unknown)}, "
             "which counts each worker's own steps; use optax.scale_by_schedule, or 'local'"
         )
-    options = worker_options(run.settings, run.placement.platform)
+    options = worker_options(program.settings, program.placement.platform)
 
     @functools.partial(jax.jit, donate_argnums=(0, 1) if donate else (), compiler_options=options)
     def compiled(
         grads: PyTree, opt_state: PyTree, params: PyTree, step: Any, count: Any, extra: Any
     ) -> Any:
         schedule = (lambda _: shared(step)) if is_shared else shared
-        algorithm = run.algorithm
+        algorithm = program.algorithm
         if sets_schedules:
             algorithm = schedules.following(algorithm, step, count)
         tx = algorithm(alone, schedule)
-        if STEP in run.algorithm.extra_args:
+        if STEP in program.algorithm.extra_args:
             extra = extra | {STEP: step}
         updates, opt_state = tx.update(grads, opt_state, params, phase=0, **extra)
         return optax.apply_updates(params, updates), opt_state
 
     def update(grads: PyTree, opt_state: PyTree, params: PyTree, step: int, count: int = 0) -> Any:
-        grads, extra = grads if update_keywords(run) else (grads, {})
+        grads, extra = grads if update_keywords(program) else (grads, {})
         return compiled(grads, opt_state, params, step, count, extra)
 
     return update
 
 
-def batches(run: Run, worker: int, first: int, *, rotates: bool = False) -> Iterator[data.Batch]:
+def batches(
+    run_data: RunData, worker: int, first: int, *, rotates: bool = False
+) -> Iterator[data.Batch]:
     """Yields a worker's training batches, starting at batch index `first`.
 
     All workers together train on steps × nodes batches, and faster workers take more of them. One
@@ -110,13 +115,13 @@ def batches(run: Run, worker: int, first: int, *, rotates: bool = False) -> Iter
 
     With `rotates`, they come from all nodes' parts of the data, and otherwise from its own part.
     """
-    total = run.settings.steps * run.settings.nodes
-    budget = run.budget.divided(len(run.own_nodes))
+    total = run_data.settings.steps * run_data.settings.nodes
+    budget = run_data.budget.divided(len(run_data.own_nodes))
     try:
         if rotates:
-            drawn = shared_data.Rotation(run, worker, total).after(first, budget)
+            drawn = shared_data.Rotation(run_data, worker, total).after(first, budget)
         else:
-            drawn = sources.drawn(run.node_batches([worker], total), first, budget)
+            drawn = sources.drawn(run_data.node_batches([worker], total), first, budget)
         for batch in drawn:
             yield jax.tree.map(lambda x: x[0], batch)
     except StreamEndedError:
@@ -126,15 +131,15 @@ def batches(run: Run, worker: int, first: int, *, rotates: bool = False) -> Iter
         ) from None
 
 
-def first_batch(run: Run) -> data.Batch:
+def first_batch(run_data: RunData) -> data.Batch:
     """Returns an example batch for compilation."""
-    [batch] = sources.drawn(run.node_batches(run.own_nodes[:1], 1))
+    [batch] = sources.drawn(run_data.node_batches(run_data.own_nodes[:1], 1))
     return jax.tree.map(lambda x: x[0], batch)
 
 
-def model_bytes(run: Run) -> int:
+def model_bytes(program: Program) -> int:
     """Returns the number of bytes that a worker sends to transfer its model to one neighbour."""
-    return pairwise_average(run.settings).nbytes(run.model.params)
+    return pairwise_average(program.settings).nbytes(program.model.params)
 
 
 def compile_ahead(session: RunContext, replica: Replica, gradient_fn: GradientFn) -> None:
@@ -142,7 +147,7 @@ def compile_ahead(session: RunContext, replica: Replica, gradient_fn: GradientFn
 
     Otherwise, its neighbours would have to wait while it compiles.
     """
-    _, grads, _ = gradient_fn(0, replica.model, first_batch(session.run), 0)
+    _, grads, _ = gradient_fn(0, replica.model, first_batch(session.run.data), 0)
     replica.compile(grads)
 
 
@@ -164,16 +169,16 @@ def make_worker(
     See the attributes of `Worker` for the other arguments.
     """
     settings = session.run.settings
-    count_work = WorkCounter(session.run)
+    count_work = WorkCounter(session.run.program)
     first = replica.gradients
-    rotates = shared_data.rotates(session.run, session.window)
+    rotates = shared_data.rotates(session.run.data, session.window)
     return Worker(
         number=number,
         group=group,
         replica=replica,
         endpoint=endpoint,
         gradient=functools.partial(gradient_fn, number),
-        batches=functools.partial(batches, session.run, number, rotates=rotates),
+        batches=functools.partial(batches, session.run.data, number, rotates=rotates),
         record=record,
         cuts=cuts,
         first=first,

@@ -107,7 +107,7 @@ class _Process:
     def __init__(self, session: RunContext, world: World):
         run, settings, rank = session.run, session.run.settings, world.rank
         self._session, self._world, self._transport = session, world, world.transport
-        self._group = Group(graph.pairs(run.topology))
+        self._group = Group(graph.pairs(run.program.topology))
         self._cuts = Cuts(self._group)
         self._reporter = _Reporter(session, self._group, self._command)
         self._commands: dict[str, Callable[..., Any]] = {
@@ -123,9 +123,12 @@ class _Process:
         self._warnings: queue.SimpleQueue[str] = queue.SimpleQueue()  # Printed by the leader.
         first = self._reporter.progress.gradients
         self._counts = Counts(rank, settings.steps * settings.nodes, first)
-        update, gradient_fn = build.make_update_fn(run, donate=True), node.make_gradient_fn(run)
+        update, gradient_fn = (
+            build.make_update_fn(run.program, donate=True),
+            node.make_gradient_fn(run.program),
+        )
         sharding = shardings.worker_shardings(jax.local_devices(), settings.mesh.data)[0]
-        is_flat = world.reduce(run.placement.platform == "gpu", any)  # All must send alike.
+        is_flat = world.reduce(run.program.placement.platform == "gpu", any)  # All must send alike.
         replica = ProcessReplica(
             jax.device_put(node.take_model(session.state), sharding),
             update,

@@ -52,7 +52,7 @@ class AsyncReporter(Reporter):
         self.records: queue.SimpleQueue[GradientRecord] = queue.SimpleQueue()
         self.cuts, self._start, self._cut_at = cuts, self.step, self.step
         self.progress = Progress(self._n, self.step, session.window)
-        self.progress.rotates = shared_data.rotates(self._run, session.window)
+        self.progress.rotates = shared_data.rotates(self._run.data, session.window)
         self._watches_shares = not self.progress.rotates
         self._rate = AveragingRate(self._n, self._settings.asynchronous.mode)
         is_apart = isinstance(self._run.processes, Threads)
@@ -254,7 +254,7 @@ class AsyncReporter(Reporter):
 
     def _sent(self) -> float:
         """Returns the total bytes sent in model exchanges, divided by the number of workers."""
-        return 2 * self.progress.exchanges * build.model_bytes(self._run) / self._n
+        return 2 * self.progress.exchanges * build.model_bytes(self._run.program) / self._n
 
 
 def means(gradients: Sequence[Any], workers: int) -> dict[str, Any]:

@@ -8,20 +8,20 @@ from jaxdec.data import Batch, prefetch
 from jaxdec.data.dataset import NodeBatches, StepsPlan
 from jaxdec.errors import warn
 from jaxdec.training.checkpointing.checkpoint import Window
-from jaxdec.training.run import Run
+from jaxdec.training.run_data import RunData
 
 ROTATES = "rotates"  # The key under which a checkpoint records the result of `rotates`.
 UNEQUAL = 2.0  # A share of the gradients is far from 1/n if it differs by more than this factor.
 
 
-def rotates(run: Run, window: Window | None = None) -> bool:
+def rotates(run_data: RunData, window: Window | None = None) -> bool:
     """Returns whether the workers take turns on all parts of the data, as on shared IID data.
 
     `window` holds the counters of a checkpoint. A run that began with fixed parts keeps them.
     """
     if window:
         return any(window[0].get(ROTATES, ()))
-    return run.has_shared_iid_data
+    return run_data.has_shared_iid_data
 
 
 class Rotation:
@@ -31,9 +31,9 @@ class Rotation:
     that a slow worker leaves out are spread over all data, and hold other examples in each epoch.
     """
 
-    def __init__(self, run: Run, worker: int, steps: int):
-        self._worker, self._nodes, self._steps = worker, run.settings.nodes, steps
-        self._of_node = functools.cache(lambda node: run.node_batches([node], steps))
+    def __init__(self, run_data: RunData, worker: int, steps: int):
+        self._worker, self._nodes, self._steps = worker, run_data.settings.nodes, steps
+        self._of_node = functools.cache(lambda node: run_data.node_batches([node], steps))
 
     def __len__(self) -> int:
         return self._steps

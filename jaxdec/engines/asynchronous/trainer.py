@@ -1,6 +1,5 @@
 """The entry point of the async engine, and its training loop for workers that are threads."""
 
-import dataclasses
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -37,8 +36,11 @@ def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callbac
     if world := getattr(run.processes, "world", None):
         return mpi.train(run, folder, callbacks, train, world)
     store = Store(run, folder)
-    if run.placement.platform == "gpu" and jax.local_device_count() >= 2 * run.settings.mesh.data:
-        store = HostStore(dataclasses.replace(run, processes=Threads()), folder)
+    if (
+        run.program.placement.platform == "gpu"
+        and jax.local_device_count() >= 2 * run.settings.mesh.data
+    ):
+        store = HostStore(run.with_program(processes=Threads()), folder)
     with start_run(store, callbacks) as context:
         if context is not None:
             store.measured = train(context)
@@ -55,15 +57,15 @@ def train(session: RunContext, world: World | None = None) -> dict[str, Any] | N
     if world is not None:
         return processes.train(session, world)
     run, settings = session.run, session.run.settings
-    group = Group(graph.pairs(run.topology))
+    group = Group(graph.pairs(run.program.topology))
     cuts = Cuts(group)
     reporter = AsyncReporter(session, group, cuts)
     every = shardings.worker_shardings(jax.local_devices(), settings.mesh.data)
-    update, gradient_fn = build.make_update_fn(run), node.make_gradient_fn(run)
+    update, gradient_fn = build.make_update_fn(run.program), node.make_gradient_fn(run.program)
     first = reporter.progress.gradients
     make_replica = functools.partial(build.replica, is_flat=isinstance(run.processes, Threads))
     replicas = [
-        make_replica(run, update, session.state, i, first[i], every[i % len(every)])
+        make_replica(run.settings, update, session.state, i, first[i], every[i % len(every)])
         for i in group.workers
     ]
     deadline = max(DEADLINE, settings.watchdog_seconds)

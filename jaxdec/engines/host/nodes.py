@@ -21,10 +21,10 @@ from jaxdec._typing import PyTree
 from jaxdec.engines.host import steps
 from jaxdec.engines.host.exchange import Exchange
 from jaxdec.engines.host.rounds import Rounds
-from jaxdec.engines.host.stages import AXIS, Program
+from jaxdec.engines.host.stages import AXIS, StagedProgram
 from jaxdec.engines.node import Model, make_gradient_fn
 from jaxdec.training.placement import REPLICATED
-from jaxdec.training.run import Run
+from jaxdec.training.program import Program
 from jaxdec.training.state import TrainState
 from jaxdec.training.step import make_node_step, shared_key
 from jaxdec.training.tasks.objective import WEIGHT
@@ -43,9 +43,9 @@ class BucketedNode:
       like: For each bucket, an array with the shape and dtype of the data to receive.
     """
 
-    def __init__(self, run: Run, rank: int, model: Model):
-        self._stepper, self.rounds = steps.stepper(run, rank, model.params, model.opt_state)
-        self._gradient = functools.partial(make_gradient_fn(run), rank)
+    def __init__(self, program: Program, rank: int, model: Model):
+        self._stepper, self.rounds = steps.stepper(program, rank, model.params, model.opt_state)
+        self._gradient = functools.partial(make_gradient_fn(program), rank)
         self._statistics, self.like = model.statistics, self._stepper.like
 
     @property
@@ -86,19 +86,19 @@ class StagedNode:
     like: tuple[np.ndarray, ...] = ()
     wire_share = 1.0
 
-    def __init__(self, run: Run, rank: int, model: Model):
-        self._run, self.rounds = run, Rounds(run.topology, rank)
+    def __init__(self, program: Program, rank: int, model: Model):
+        self._program, self.rounds = program, Rounds(program.topology, rank)
         # Whole arrays are sent, so gossip does not have to know how they are sharded.
-        self._gossip = dataclasses.replace(run.gossip, specs=None)
-        mesh = run.placement.mesh
+        self._gossip = dataclasses.replace(program.gossip, specs=None)
+        mesh = program.placement.mesh
         self._mesh = None if mesh is None else Mesh(mesh.devices[0], mesh.axis_names[1:])
-        self._placement = dataclasses.replace(run.placement, mesh=self._mesh)
+        self._placement = dataclasses.replace(program.placement, mesh=self._mesh)
         state = TrainState(jnp.int32(0), model.params, model.statistics, model.opt_state)
-        self._specs = jax.tree.broadcast(run.state_specs, state)
+        self._specs = jax.tree.broadcast(program.state_specs, state)
         self._state = self._placement.replicate(state, self._specs)
-        self._frozen = self._placement.replicate(run.model.frozen, run.frozen_specs)
-        self._programs: dict[Hashable, tuple[Program, Any]] = {}
-        sync = run.settings.sync
+        self._frozen = self._placement.replicate(program.model.frozen, program.frozen_specs)
+        self._staged: dict[Hashable, tuple[StagedProgram, Any]] = {}
+        sync = program.settings.sync
         self._delayed = sync if sync is not None and sync.delay else None
         self._threads = ThreadPoolExecutor(1 if sync is None else sync.fragments)
         self._pending: dict[int, Future[PyTree]] = {}  # By the step that applies the result.
@@ -117,7 +117,7 @@ class StagedNode:
                 self._start_exchange(earlier)
 
     def step(self, step: int, batch: data.Batch) -> dict[str, jax.Array]:
-        phase = self._run.phases[step % len(self._run.phases)]
+        phase = self._program.phases[step % len(self._program.phases)]
         batch = self._placement.replicate(batch, self._placement.row_specs(batch))
         exchanged = self._pending.pop(step).result() if step in self._pending else None
         key = phase, *(x.shape for x in jax.tree.leaves(batch))
@@ -131,15 +131,15 @@ class StagedNode:
     def _node_step(
         self, phase: int, state: TrainState, batch: data.Batch, frozen: PyTree, exchanged: PyTree
     ) -> tuple[TrainState, dict[str, jax.Array]]:
-        run, tx = self._run, self._run.algorithm(self._gossip)
+        program, tx = self._program, self._program.algorithm(self._gossip)
         if exchanged is not None:
             tx = tx._replace(update=functools.partial(tx.update, exchanged=exchanged))
         node_step = make_node_step(
-            run.mesh_objective,
+            program.mesh_objective,
             tx,
-            accumulate=run.settings.accumulate,
-            seed=run.settings.seed,
-            extra_args=run.algorithm.extra_args,
+            accumulate=program.settings.accumulate,
+            seed=program.settings.seed,
+            extra_args=program.algorithm.extra_args,
         )
         new, metrics = node_step(state, batch, frozen, phase=phase)
 
@@ -157,7 +157,7 @@ class StagedNode:
         This is for runs that synchronize only every `config.local_steps` steps, and keep training
         for `config.outer.delay` steps before they apply the result.
         """
-        settings = self._run.settings
+        settings = self._program.settings
         if self._delayed is None or (sync := self._delayed.started(step)) is None:
             return
         if (applied := step + self._delayed.delay) >= settings.steps:
@@ -168,11 +168,11 @@ class StagedNode:
                 jax.tree.map, jnp.copy, (fragment.anchor, fragment)
             )
             return
-        round_ = self._delayed.round_at(self._run.phases[applied % len(self._run.phases)])
+        round_ = self._delayed.round_at(self._program.phases[applied % len(self._program.phases)])
 
         def exchange(_: None, fragment: Any, step: jax.Array) -> PyTree:
             key = shared_key(settings.seed, step, settings.nodes)
-            local = self._run.algorithm.local_steps(self._gossip)
+            local = self._program.algorithm.local_steps(self._gossip)
             return local.exchange(fragment, round_, key, step=step)
 
         self._pending[applied] = self._threads.submit(
@@ -186,14 +186,14 @@ class StagedNode:
         same time need different `lane` numbers, which keep their MPI messages apart.
         """
         with contextlib.nullcontext() if self._mesh is None else jax.set_mesh(self._mesh):
-            if (key, lane) not in self._programs:
-                axes = [(AXIS, self._run.settings.nodes)]
+            if (key, lane) not in self._staged:
+                axes = [(AXIS, self._program.settings.nodes)]
                 jaxpr, shapes = jax.make_jaxpr(f, axis_env=axes, return_shape=True)(*args)
                 donated, options = len(jax.tree.leaves(args[0])), self._placement.compiler_options
-                program = Program(jaxpr, self._exchange, donated, lane, options)
-                self._programs[key, lane] = program, jax.tree.structure(shapes)
-            program, structure = self._programs[key, lane]
-            return structure.unflatten(program(*jax.tree.leaves(args)))
+                staged = StagedProgram(jaxpr, self._exchange, donated, lane, options)
+                self._staged[key, lane] = staged, jax.tree.structure(shapes)
+            staged, structure = self._staged[key, lane]
+            return structure.unflatten(staged(*jax.tree.leaves(args)))
 
 
 Node = BucketedNode | StagedNode

@@ -43,7 +43,7 @@ class Reports:
     def __init__(self, session: RunContext, reporter: Reporter, exchange: Exchange):
         self._session, self._reporter, self._exchange = session, reporter, exchange
         sync = session.run.settings.sync
-        self._in_background = sync is not None and session.run.placement.mesh is None
+        self._in_background = sync is not None and session.run.program.placement.mesh is None
         self._snapshot_every, self._snapshot_at = 1 if sync is None else sync.every, reporter.step
         self._thread = ThreadPoolExecutor(1)
         self._copies: collections.deque[Future[None]] = collections.deque()
@@ -185,7 +185,7 @@ class Reports:
         run is interrupted at this step.
         """
         if state is not None:
-            total = sent * reporter.step * self._session.run.relative_traffic(reporter.step)
+            total = sent * reporter.step * self._session.run.traffic.relative_traffic(reporter.step)
             reporter.save_and_evaluate(state, total, stops)
         if stops or reporter.is_stopped or reporter.step == self._session.run.settings.steps:
             self._session.checkpoints.wait()

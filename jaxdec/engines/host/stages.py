@@ -58,7 +58,7 @@ class _Stage(NamedTuple):
     last_uses: set[Any]  # The inputs that nothing needs afterwards.
 
 
-class Program:
+class StagedProgram:
     """Evaluates one node's jaxpr in this process, and performs its collectives over MPI.
 
     All processes must call their programs in the same order.
@@ -87,7 +87,7 @@ class Program:
         self._jaxpr, self._consts, self._exchange = jaxpr, closed.consts, exchange
         self._lane = lane
         self._nested = functools.partial(
-            Program, exchange=exchange, lane=lane, compiler_options=compiler_options
+            StagedProgram, exchange=exchange, lane=lane, compiler_options=compiler_options
         )
         borrowed = {*jaxpr.constvars, *jaxpr.invars[donated:]}
         borrowed.update(v for x in jaxpr.eqns if _communicates(x) for v in x.outvars)

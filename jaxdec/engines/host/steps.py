@@ -28,14 +28,14 @@ from jaxdec.engines.host.exchange import Exchange
 from jaxdec.engines.host.rounds import Rounds
 from jaxdec.gossip import Delivered
 from jaxdec.gossip.packing import unravel
-from jaxdec.training.configuration.settings import AlgorithmSettings
+from jaxdec.training.configuration.settings import AlgorithmSettings, Settings
 from jaxdec.training.optimizer import infinite_entries
-from jaxdec.training.run import Run
+from jaxdec.training.program import Program
 from jaxdec.training.step import shared_key
 
 
-def _delivered(run: Run, delta: PyTree = None) -> Delivered:
-    return Delivered(topology.isolated(run.settings.nodes), delta=delta)
+def _delivered(settings: Settings, delta: PyTree = None) -> Delivered:
+    return Delivered(topology.isolated(settings.nodes), delta=delta)
 
 
 def _clipping(norm: float) -> Callable[[PyTree], PyTree]:
@@ -56,35 +56,35 @@ class GossipStepper:
     updated.
 
     Args:
-      run: A run whose gossip does not depend on the current gradient.
+      program: A run whose gossip does not depend on the current gradient.
       node: The index of this node.
       params: The node's parameters.
       opt_state: The node's optimizer state.
     """
 
-    def __init__(self, run: Run, node: int, params: PyTree, opt_state: PyTree):
-        self._run, self._rounds = run, Rounds(run.topology, node)
+    def __init__(self, program: Program, node: int, params: PyTree, opt_state: PyTree):
+        self._program, self._rounds = program, Rounds(program.topology, node)
         self._buckets = Buckets(params)
-        states = self._buckets.split_state(run.tx, opt_state)
+        states = self._buckets.split_state(program.tx, opt_state)
         parts = list(zip(states, self._buckets.split(params), strict=True))
         self._structures: list[Any] = [jax.tree.structure(part) for part in parts]
         # Lists of leaves dispatch faster than trees. Steps donate them, so they are copied: the
         # caller keeps its arrays, and no two buckets share one.
         self._leaves = [jax.tree.leaves(jax.tree.map(jnp.copy, part)) for part in parts]
-        self._settings, self._algorithm = run.settings, run.algorithm
-        clip = (run.settings.scaled or run.settings.algorithm).clip_norm
+        self._settings, self._algorithm = program.settings, program.algorithm
+        clip = (program.settings.scaled or program.settings.algorithm).clip_norm
         self._clip = None if clip is None else _clipping(clip)
         if clip is not None:  # Keeps the state's structure, without clipping each bucket again.
-            named = run.settings.algorithm
+            named = program.settings.algorithm
             unclipped = AlgorithmSettings(named.name, {**named.options, "clip_norm": float("inf")})
-            settings = dataclasses.replace(run.settings, algorithm=unclipped)
-            self._algorithm = dataclasses.replace(run.algorithm, settings=settings)
+            settings = dataclasses.replace(program.settings, algorithm=unclipped)
+            self._algorithm = dataclasses.replace(program.algorithm, settings=settings)
         self._message = jax.jit(self._make_message, static_argnames=("number", "is_mean"))
         static = ("number", "weights", "is_mean")
         self._step = jax.jit(self._take_bucket, static_argnames=static, donate_argnums=1)
         self._own: list[list[jax.Array]] = []
         self._arrived: list[Future[list[np.ndarray]]] = []
-        self._compressor = Compressor() if run.settings.wire_compression else None
+        self._compressor = Compressor() if program.settings.wire_compression else None
         self._rows = self._empty_rows()
 
     @property
@@ -147,7 +147,7 @@ class GossipStepper:
                 weights=weights,
                 is_mean=is_mean,
             )
-            if step + 1 < self._run.settings.steps:
+            if step + 1 < self._program.settings.steps:
                 self._send(step + 1, number, message)
 
     def _send(self, step: int, number: int, pieces: list[jax.Array]) -> None:
@@ -167,7 +167,7 @@ class GossipStepper:
         if self._settings.has_infinite:
             part = infinite_entries.zeroed(part)
         leaves = jax.tree.leaves(part)
-        form = self._run.gossip.format(leaves[0].dtype)
+        form = self._program.gossip.format(leaves[0].dtype)
         indexed = zip(self._buckets.members[number], leaves, strict=True)
         messages = encoding.encode(form, indexed, shared)
         decode = functools.partial(encoding.decode, form)
@@ -208,10 +208,10 @@ class GossipStepper:
             means = unravel(theirs[0] / self._settings.nodes, leaves)
             deltas = jax.tree.map(lambda x, q, mean: (mean - q).astype(x.dtype), leaves, own, means)
         else:
-            form = self._run.gossip.format(leaves[0].dtype)
+            form = self._program.gossip.format(leaves[0].dtype)
             delta = functools.partial(encoding.mixing_delta, form, weights)
             deltas = jax.tree.map(delta, leaves, own, *(unravel(x, own) for x in theirs))
-        delivered = _delivered(self._run, structure.unflatten(deltas))
+        delivered = _delivered(self._program.settings, structure.unflatten(deltas))
         tx = self._algorithm(delivered)
         updates, state = tx.update(structure.unflatten(gradient), state, part, phase=0)
         part = optax.apply_updates(part, updates)
@@ -222,7 +222,7 @@ class AllReduceStepper:
     """Takes data-parallel steps: applies the optimizer to the mean gradient of all nodes.
 
     Args:
-      run: A run of the algorithm "allreduce".
+      program: A run of the algorithm "allreduce".
       params: The node's parameters.
       opt_state: The node's optimizer state.
     """
@@ -230,8 +230,8 @@ class AllReduceStepper:
     like: tuple[np.ndarray, ...] = ()
     wire_share = 1.0
 
-    def __init__(self, run: Run, params: PyTree, opt_state: PyTree):
-        self._run, self._buckets = run, Buckets(params)
+    def __init__(self, program: Program, params: PyTree, opt_state: PyTree):
+        self._program, self._buckets = program, Buckets(params)
         self.params, self.opt_state = jax.tree.map(jnp.copy, (params, opt_state))
         self._update = jax.jit(self._step, donate_argnums=(1, 2))
 
@@ -257,20 +257,20 @@ class AllReduceStepper:
             )
             for total, part in zip(sums, self._buckets.split(params), strict=True)
         ]
-        tx = self._run.algorithm(_delivered(self._run))
+        tx = self._program.algorithm(_delivered(self._program.settings))
         updates, opt_state = tx.update(buckets.join(parts), opt_state, params, phase=0)
         return optax.apply_updates(params, updates), opt_state
 
 
 def stepper(
-    run: Run, node: int, params: PyTree, opt_state: PyTree
+    program: Program, node: int, params: PyTree, opt_state: PyTree
 ) -> tuple[AllReduceStepper | GossipStepper, Rounds]:
     """Creates the two objects that the node with index `node` needs to take optimizer steps.
 
     The first holds `params` and `opt_state`, and applies updates to them. The second, a `Rounds`,
     tells which neighbours the node sends to and receives from at each step.
     """
-    if run.settings.algorithm.name == "allreduce":
-        complete = topology.complete(run.settings.nodes)
-        return AllReduceStepper(run, params, opt_state), Rounds(complete, node)
-    return GossipStepper(run, node, params, opt_state), Rounds(run.topology, node)
+    if program.settings.algorithm.name == "allreduce":
+        complete = topology.complete(program.settings.nodes)
+        return AllReduceStepper(program, params, opt_state), Rounds(complete, node)
+    return GossipStepper(program, node, params, opt_state), Rounds(program.topology, node)

@@ -23,6 +23,7 @@ from jaxdec.training.loop.reporter import Reporter
 from jaxdec.training.loop.run_context import RunContext
 from jaxdec.training.loop.store import Store
 from jaxdec.training.run import Run
+from jaxdec.training.run_traffic import Traffic
 
 
 def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:
@@ -53,16 +54,16 @@ def train(session: RunContext, world: World) -> dict[str, Any]:
     if snapshots is None and run.settings.elastic and session.folder is not None:
         session = dataclasses.replace(session, snapshots=Snapshots())  # To save after an outage.
     reporter = Reporter(session)
-    start, (gossip_bytes, other_bytes) = reporter.step, _bytes_sent(run)
+    start, (gossip_bytes, other_bytes) = reporter.step, _bytes_sent(run.traffic)
     if snapshots is not None and snapshots.lost and start > 0:
         # The dead processes may have taken parts of the earlier checkpoints with them.
         reporter.save(start, snapshots.states.get(start, session.state), session.window)
         session.checkpoints.wait()
     sent = gossip_bytes + other_bytes
-    reporter.catch_up(sent * start * run.relative_traffic(start))
+    reporter.catch_up(sent * start * run.traffic.relative_traffic(start))
     if start < steps and not reporter.is_stopped:
         node = _make_node(session, start)
-        batches = DataOrder(run, start, session.position).batches()
+        batches = DataOrder(run.data, start, session.position).batches()
         with (
             _saving_after_outage(session, reporter),
             Exchange(world, node.rounds, node.like, steps) as exchange,
@@ -71,14 +72,14 @@ def train(session: RunContext, world: World) -> dict[str, Any]:
             node.begin(exchange, start)
             metrics = None
             for step in range(start, steps):
-                phase = run.phases[step % len(run.phases)]
+                phase = run.program.phases[step % len(run.program.phases)]
                 batch = reporter.clock.fetch(lambda: next(batches), metrics, phase)
                 metrics = node.step(step, jax.tree.map(lambda x: x[0], batch))
                 sent = gossip_bytes * node.wire_share + other_bytes
                 reports.after_step(node, metrics, sent)
     return {
         **session.throughput.summary(reporter.clock.steps_per_second),
-        "bytes_sent_per_node_per_step": sent * run.relative_traffic(steps),
+        "bytes_sent_per_node_per_step": sent * run.traffic.relative_traffic(steps),
         **({} if snapshots is None else {"workers_lost": snapshots.lost}),
     }
 
@@ -97,7 +98,7 @@ def _saving_after_outage(session: RunContext, reporter: Reporter) -> Iterator[No
             session.log.flush()
             oldest = sorted(session.snapshots.states.items())[:2]
             sound = {step: x for step, x in oldest if not reporter.failures.damage(x)}
-            session.checkpoints.save_alone(sound, session.run.model.dtypes)
+            session.checkpoints.save_alone(sound, session.run.program.model.dtypes)
         raise
 
 
@@ -109,17 +110,19 @@ def _make_node(session: RunContext, step: int) -> Node:
     run, model = session.run, take_model(session.state)
     if session.snapshots is not None:
         session.snapshots.states[step] = host_state(model, step, copy=True)
-    is_bucketed = run.settings.is_bucketed and not run.gossip.slices_means
-    return (BucketedNode if is_bucketed else StagedNode)(run, run.own_nodes[0], model)
+    is_bucketed = run.settings.is_bucketed and not run.program.gossip.slices_means
+    return (BucketedNode if is_bucketed else StagedNode)(
+        run.program, run.program.own_nodes[0], model
+    )
 
 
-def _bytes_sent(run: Run) -> tuple[float, float]:
+def _bytes_sent(traffic: Traffic) -> tuple[float, float]:
     """Returns the mean bytes that a node sends per step, as (gossip bytes, all-reduce bytes).
 
     They are counted separately because `config.wire_compression` compresses only the gossip
     messages.
     """
-    sent, period = [0.0, 0.0], len(run.bytes_by_step)
-    for phase, size in run.bytes_by_step:
-        sent[run.topology.is_mean(phase)] += size
+    sent, period = [0.0, 0.0], len(traffic.bytes_by_step)
+    for phase, size in traffic.bytes_by_step:
+        sent[traffic.program.topology.is_mean(phase)] += size
     return sent[0] / period, sent[1] / period

@@ -14,7 +14,7 @@ from jaxdec.distributed.world import World
 from jaxdec.engines.mpi.processes import MpiProcesses
 from jaxdec.errors import ConfigError, PeerLostError, print_warning
 from jaxdec.training.configuration import elastic
-from jaxdec.training.configuration.settings import resolve
+from jaxdec.training.configuration.settings import Settings, resolve
 from jaxdec.training.loop.data_order import DataOrder, Position
 from jaxdec.training.loop.run_context import RunContext
 from jaxdec.training.reporting import scoring
@@ -49,11 +49,13 @@ class Snapshots:
     def attach(self, context: RunContext) -> RunContext:
         """Returns the context of an attempt whose training loop keeps its copies here."""
         run, offset = context.run, context.bytes_offset
-        self.bytes_sent = lambda step: run.bytes_until(step) + offset
-        self.position = DataOrder(run, int(context.state.step), context.position).position
+        self.bytes_sent = lambda step: run.traffic.bytes_until(step) + offset
+        self.position = DataOrder(run.data, int(context.state.step), context.position).position
         if context.folder is None:
             self.carry_over(int(context.state.step), context.log, context.callbacks)
-            if (callbacks := context.callbacks) and "nodes" in scoring.fields(run):
+            if (callbacks := context.callbacks) and "nodes" in scoring.fields(
+                run.program, run.data
+            ):
                 context.log.history = scoring.outdated(context.log.history)
                 callbacks.rescore_best(lambda _: callbacks.best)
         return dataclasses.replace(context, snapshots=self)
@@ -81,13 +83,13 @@ class Snapshots:
             del self.states[earlier]
 
 
-def obstacle(run: Run, world: World) -> str | None:
+def obstacle(settings: Settings, world: World) -> str | None:
     """Explains why a run could not continue if one worker died, or returns None if it could."""
     if not world.survives_failures:
         return "mpirun was started without --with-ft ulfm"
     nodes = world.size - 1
     try:
-        resolve(elastic.with_nodes(run.config, nodes))
+        resolve(elastic.with_nodes(settings.config, nodes))
     except ConfigError as error:
         return f"the topology does not exist for {nodes} nodes ({error})"
     return None
@@ -96,12 +98,12 @@ def obstacle(run: Run, world: World) -> str | None:
 def for_survivors(run: Run, snapshots: Snapshots) -> Run:
     """Rebuilds a run for the surviving processes, which take over the data of the dead ones."""
     user_data = None
-    if isinstance(run.dataset, UserData):
-        user_data = run.dataset.shared_among(snapshots.survivors, run.settings.nodes)
+    if isinstance(run.data.dataset, UserData):
+        user_data = run.data.dataset.shared_among(snapshots.survivors, run.settings.nodes)
     assert isinstance(run.processes, MpiProcesses)
     processes = MpiProcesses(run.processes.world)
     rebuild = functools.partial(run.rebuild, user_data=user_data, processes=processes)
-    if not run.has_random_access:  # Iterators keep the batch size that the run began with.
+    if not run.data.has_random_access:  # Iterators keep the batch size that the run began with.
         return rebuild(elastic.fit_to_job(run.config, processes))
     return elastic.build_for_job(run.config, processes, rebuild)
 

@@ -14,17 +14,20 @@ from jaxdec.engines.mpi.checkpoints import find_latest
 from jaxdec.errors import CheckpointError, warn
 from jaxdec.training.checkpointing import array_names
 from jaxdec.training.checkpointing.stored import StoredState
+from jaxdec.training.evaluator import Evaluator
+from jaxdec.training.program import Program
 from jaxdec.training.results.collect import Model
-from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 
 
-def warn_if_too_large(run: Run, world: World) -> None:
+def warn_if_too_large(program: Program, world: World) -> None:
     """Warns once per host if the result of a run without a workdir takes over half its memory."""
     host = world.hosts[world.rank][0]
     local = [rank for rank, (name, _) in enumerate(world.hosts) if name == host]
     # Each process holds all models twice while it stacks them.
-    needed = 2 * world.size * len(local) * tree_bytes((run.model.params, run.model.statistics))
+    needed = (
+        2 * world.size * len(local) * tree_bytes((program.model.params, program.model.statistics))
+    )
     memory = _host_memory()
     if world.rank == local[0] and needed > memory / 2:
         warn(
@@ -42,26 +45,28 @@ def _host_memory() -> int:
     return memory
 
 
-def from_memory(run: Run, world: World, state: TrainState) -> tuple[Model, Model]:
+def from_memory(evaluator: Evaluator, world: World, state: TrainState) -> tuple[Model, Model]:
     """Returns the stacked models of all nodes, and their mean. All processes must call this."""
     leaves, structure = jax.tree.flatten((state.params, state.statistics))
     gathered = dict(world.all_gather((world.rank, leaves)))
     rows = [gathered.get(i, gathered[world.members[0]]) for i in range(world.size)]
     stacked = jax.tree.unflatten(structure, jax.tree.map(lambda *xs: np.concatenate(xs), *rows))
-    return stacked, jax.device_get(run.evaluation().mean_model(state.params, state.statistics))
+    return stacked, jax.device_get(evaluator.create().mean_model(state.params, state.statistics))
 
 
 def from_workdir(
-    run: Run, world: World, folder: storage.Path
+    evaluator: Evaluator, world: World, folder: storage.Path
 ) -> tuple[StoredState | None, tuple[dict[int, Model], Model]]:
     """Returns the checkpoint if this process sees all of it, and its own and the mean model."""
-    saved = find_latest(world, folder, elastic=run.settings.elastic)
+    saved = find_latest(world, folder, elastic=evaluator.program.settings.elastic)
     if saved is None:
         raise CheckpointError(
             f"the checkpoints of {folder} were deleted, so the trained model cannot be loaded; "
             "train again in another workdir"
         )
-    like = run.placement.abstract({"params": run.model.params, "statistics": run.model.statistics})
+    like = evaluator.program.placement.abstract(
+        {"params": evaluator.program.model.params, "statistics": evaluator.program.model.statistics}
+    )
 
     def model(arrays: dict[str, np.ndarray]) -> Model:
         tree = array_names.map_named(lambda name, x: np.asarray(arrays[name], x.dtype), like)
@@ -71,9 +76,9 @@ def from_workdir(
     sources = [rank % saved.nodes for rank in range(world.size)]
     held = {sources[world.rank]: model(saved.read(like, sources))}
     params, statistics = model(saved.read(like, None))
-    if run.settings.recalibrate_batches:
-        placed = run.placement.replicate(params, run.state_specs.params)
-        statistics = run.evaluation().recalibrate(placed, statistics)
+    if evaluator.program.settings.recalibrate_batches:
+        placed = evaluator.program.placement.replicate(params, evaluator.program.state_specs.params)
+        statistics = evaluator.create().recalibrate(placed, statistics)
     sees_all = all(world.rank in readers for _, readers in saved.locations)
     whole = StoredState(folder, saved.step) if sees_all else None
     return whole, (held, jax.device_get((params, statistics)))

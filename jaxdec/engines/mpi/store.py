@@ -49,7 +49,7 @@ class MpiStore(Store):
         if self.folder is not None:
             is_saved = self._saved is not None and self._saved.step == step
             self.checkpoints = self._writer(self.folder, step, is_saved=is_saved)
-        state = run.placement.put_like(state, run.abstract_state())
+        state = run.program.placement.put_like(state, run.program.abstract_state())
         return Start(state, [], self._snapshots.bytes_sent(step), self._snapshots.position(step))
 
     def read_best(self, folder: storage.Path | None, until: float = math.inf) -> best.Best | None:
@@ -107,7 +107,7 @@ class MpiStore(Store):
             super()._check_task(folder, finished=finished)
 
     def _prepare(self, folder: storage.Path) -> None:
-        self.on_each_disk(lambda: frozen.save(self.run, folder), CheckpointError)
+        self.on_each_disk(lambda: frozen.save(self.run.program, folder), CheckpointError)
         share_records(self._disks, folder)
 
     def _writer(self, folder: storage.Path, step: int, *, is_saved: bool) -> NodeCheckpoints:
@@ -121,9 +121,9 @@ class MpiStore(Store):
         if self.folder is None:
             assert isinstance(kept, InMemory)
             assert kept.state is not None
-            models = from_memory(run, world, kept.state)
+            models = from_memory(run.evaluator, world, kept.state)
             return collect_result(run, None, kept.state, records, summary, models)
-        saved, held = from_workdir(run, world, self.folder)
+        saved, held = from_workdir(run.evaluator, world, self.folder)
         return collect_result(run, self.folder, saved, records, summary, held)
 
 

@@ -24,7 +24,7 @@ def train(
 ) -> Store:
     """Trains a run with an engine's training `loop`, and returns its store."""
     if folder is None:
-        result.warn_if_too_large(run, world)
+        result.warn_if_too_large(run.program, world)
 
     def attempt(snapshots: recovery.Snapshots | None) -> Store:
         current = run
@@ -40,7 +40,7 @@ def train(
 
     if not (run.settings.elastic and run.settings.traits.is_synchronous):
         return attempt(None)
-    if obstacle := recovery.obstacle(run, world):
+    if obstacle := recovery.obstacle(run.settings, world):
         message = f"the run stops if a worker dies, because {obstacle}"
         console_for(run.processes).print(message, soft_wrap=True)
         return attempt(None)

@@ -61,7 +61,7 @@ class DenseReplica(Replica):
         self._rate = options["learning_rate"]
         self._momentum = options["momentum"]
         self._dtype = np.result_type(*{z.dtype for z in self._anchors})
-        self.codec = dense.Codec(self._run.settings.wire_dtype or self._dtype.name)
+        self.codec = dense.Codec(self._program.settings.wire_dtype or self._dtype.name)
         self._momenta = states.buffers(self.current.params, self._fragments, optax.TraceState)
         self._parts = [
             DenseFragment(

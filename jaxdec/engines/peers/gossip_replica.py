@@ -46,7 +46,7 @@ class GossipReplica(Replica):
         return sum(x.nbytes for x in message)
 
     def _format(self, x: Any) -> encoding.Format:
-        return self._run.gossip.format(x.dtype) if x.size else wire.Floating()
+        return self._program.gossip.format(x.dtype) if x.size else wire.Floating()
 
     def outer_rates(self, plan: Plan) -> tuple[float, float]:
         if plan.tuning is None or not (plan.tuning.sets_momentum and self._momenta):
@@ -72,7 +72,7 @@ class GossipReplica(Replica):
         return self._encoded(round_, map(update, self._spans[fragment]))
 
     def _encoded(self, round_: int, arrays: Iterable[np.ndarray]) -> Iterator[Any]:
-        settings = self._run.settings
+        settings = self._program.settings
         return (
             x
             if settings.wire_dtype is None or not x.size

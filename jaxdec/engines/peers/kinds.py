@@ -13,7 +13,7 @@ from jaxdec.peers import PROTOCOL
 from jaxdec.peers.plan import Kind, Plan
 from jaxdec.peers.records import Tuning
 from jaxdec.training.configuration.settings import Settings
-from jaxdec.training.run import Run
+from jaxdec.training.program import Program
 from jaxdec.training.state import TrainState
 
 _KINDS: dict[str, Kind] = {"diloco": "exact", "sparseloco": "sparse"}
@@ -30,22 +30,22 @@ def of(settings: Settings) -> Kind:
 
 
 def replica(
-    run: Run,
+    program: Program,
     state: TrainState,
     identity: str,
     batches: Callable[[int, int], data.Batch],
     protocol: int = PROTOCOL,
 ) -> Replica:
     """Returns a peer's learner. See `Replica` for the arguments."""
-    return _REPLICAS[of(run.settings)](run, state, identity, batches, protocol)
+    return _REPLICAS[of(program.settings)](program, state, identity, batches, protocol)
 
 
-def plan(run: Run, tuning: Tuning | None = None) -> Plan:
+def plan(settings: Settings, tuning: Tuning | None = None) -> Plan:
     """Returns the numbers on which the peers of a run agree."""
-    settings = run.settings
-    kind = of(run.settings)
-    weights = run.config.outer.weights
-    minutes = run.config.outer.checkpoint_minutes
+    settings = settings
+    kind = of(settings)
+    weights = settings.config.outer.weights
+    minutes = settings.config.outer.checkpoint_minutes
     assert settings.sync is not None
     return Plan(
         settings.steps,
@@ -61,5 +61,5 @@ def plan(run: Run, tuning: Tuning | None = None) -> Plan:
         counts_examples=weights == "examples",
         tuning=tuning,
         checkpoint_seconds=None if minutes is None else 60 * minutes,
-        join_warmup_steps=run.config.outer.join_warmup_steps,
+        join_warmup_steps=settings.config.outer.join_warmup_steps,
     )

@@ -32,14 +32,16 @@ class Outputs:
         self._context = context
         self._replica = replica
         self._peer = peer
-        evaluation = context.run.evaluation()
+        evaluation = context.run.evaluator.create()
         assert isinstance(evaluation, PeerEvaluation)
         self._evaluation = evaluation
         self._reporter = Reporter(context, self._evaluation)
         self._step = self._reporter.step
         self._taken = 0
         self._logged = max((x["step"] for x in context.log.history if "peers" in x), default=0)
-        self._has_parts = context.run.dataset.train is None and not context.run.draws_in_order
+        self._has_parts = (
+            context.run.data.dataset.train is None and not context.run.data.draws_in_order
+        )
         self._absences = collections.Counter[int]()
         self._trained = set[int]()
         self._journal: IO[bytes] | None = None
@@ -88,7 +90,7 @@ class Outputs:
         self._logged = entry.step
         found: dict[str, Any] = {"peers": len(entry.nodes)}
         found |= self._speed(entry.examples_per_second)
-        for name in ("gradient_norm", *self._context.run.objective.metrics):
+        for name in ("gradient_norm", *self._context.run.program.objective.metrics):
             values = {node: x[name] for node, x in nodes.items() if name in x}
             if values:
                 every = [values.get(node, np.nan) for node in range(max(nodes) + 1)]

@@ -30,9 +30,9 @@ from jaxdec.storage import as_checkpoint_error
 from jaxdec.training.loop.divergence import Failures, non_finite
 from jaxdec.training.peer_step import lifted
 from jaxdec.training.placement import uncached_to_host
+from jaxdec.training.program import Program
 from jaxdec.training.reporting.metrics import weighted_mean
 from jaxdec.training.reporting.throughput import BatchClock, WorkCounter
-from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 from jaxdec.training.tasks.objective import WEIGHT
 from jaxdec.xla import memory
@@ -48,7 +48,7 @@ class Replica(abc.ABC):
     changed in place. All arrays have a node axis of length 1.
 
     Args:
-      run: The run.
+      program: The run's program.
       state: The initial state in the form of the module `states`. Its arrays are consumed.
       identity: The peer's unique name, from which its PRNG keys derive.
       batches: Returns the batch of a node and a step of the simulated run.
@@ -65,34 +65,34 @@ class Replica(abc.ABC):
 
     def __init__(
         self,
-        run: Run,
+        program: Program,
         state: TrainState,
         identity: str,
         batches: Callable[[int, int], data.Batch],
         protocol: int = PROTOCOL,
     ):
-        assert run.settings.sync is not None
-        self._run = run
+        assert program.settings.sync is not None
+        self._program = program
         self._batches = batches
         self._identity = zlib.crc32(identity.encode())
-        self._frozen = run.placement.replicate(run.model.frozen)
-        self._step = lifted(run, self._identity)
+        self._frozen = program.placement.replicate(program.model.frozen)
+        self._step = lifted(program, self._identity)
         self._is_legacy = protocol < CUTS_SINCE
         cuts = self.cuts_arrays and not self._is_legacy
-        self._spans = fragments.divide(state.params, run.settings.sync.fragments, cuts)
+        self._spans = fragments.divide(state.params, program.settings.sync.fragments, cuts)
         self._fragments = state.opt_state.fragments
         self._anchors = states.anchors(state.params, self._fragments)
         self._corrections: dict[int, np.ndarray] = {}  # By array, until its exchange is settled.
         self._distances: dict[int, float] = {}
         self._pending: dict[str, jax.Array] | None = None
-        size = max(run.settings.log_every, run.settings.sync.every)
+        size = max(program.settings.log_every, program.settings.sync.every)
         self._window = collections.deque[dict[str, float]](maxlen=size)
         self._taken = 0
         self._at = 0
         self._work = ""
         self.current = states.with_fragments(state, ())
-        self._failures = Failures(run, non_finite(self.current))
-        self.clock = BatchClock(1, WorkCounter(run))
+        self._failures = Failures(program, non_finite(self.current))
+        self.clock = BatchClock(1, WorkCounter(program))
 
     def close(self) -> None:
         """Lets go of all arrays, without waiting for the garbage collector."""
@@ -104,14 +104,14 @@ class Replica(abc.ABC):
 
     def _begin(self, work: str) -> None:
         """Frees what a large model's previous kind of work has left in the heap."""
-        if work != self._work and self._run.model.bytes > LARGE_BYTES:
+        if work != self._work and self._program.model.bytes > LARGE_BYTES:
             jax.block_until_ready(self.current)
             memory.release()
         self._work = work
 
     def _outer_options(self) -> dict[str, Any]:
         """Returns the arguments of the outer optimizer, with its defaults."""
-        named = self._run.settings.outer
+        named = self._program.settings.outer
         given = inspect.signature(outer.NAMES[named.name]).bind(None, **named.options)
         given.apply_defaults()
         return given.arguments
@@ -120,7 +120,7 @@ class Replica(abc.ABC):
         kept = _in_file(map(_on_host, jax.tree.leaves(self._spoiled_by_trial())))
         self.try_exchanges()
         self._begin("steps")
-        zeros = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._run.abstract_batch())
+        zeros = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._program.abstract_batch())
         jax.block_until_ready(self._dispatch(zeros, 0, 1.0))
         self.current, *_ = self._replaced(self._spoiled_by_trial(), kept)
         self._forget_exchanges()
@@ -144,7 +144,7 @@ class Replica(abc.ABC):
         """Exchanges a fragment with itself, and returns the bytes of the message."""
 
     def _dispatch(self, batch: data.Batch, step: int, scale: float) -> dict[str, jax.Array]:
-        placement = self._run.placement
+        placement = self._program.placement
         seed = np.uint32((self._identity + self._taken) % 2**32)
         state = dataclasses.replace(self.current, step=placement.replicate(np.int32(step)))
         placed = placement.put_batch(batch)
@@ -234,7 +234,7 @@ class Replica(abc.ABC):
         """
         leaves, structure = jax.tree.flatten(self.current.params)
         new = f(jax.block_until_ready(leaves[array]))
-        if (sharding := self._run.placement.stacked) is not None:
+        if (sharding := self._program.placement.stacked) is not None:
             new = jax.device_put(new, sharding)
         leaves[array] = jax.block_until_ready(new)
         self.current = dataclasses.replace(
@@ -267,11 +267,11 @@ class Replica(abc.ABC):
         leaves, structure = jax.tree.flatten(self.current.params)
         for array in self._corrections:
             leaves[array] = self._settled(array)
-        counter = self._run.placement.replicate(np.int32(step))
+        counter = self._program.placement.replicate(np.int32(step))
         state = dataclasses.replace(
             self.current, step=counter, params=jax.tree.unflatten(structure, leaves)
         )
-        return states.as_saved(self._run, states.with_fragments(state, self._fragments))
+        return states.as_saved(self._program, states.with_fragments(state, self._fragments))
 
     def state_parts(self) -> list[Part]:
         def labels(tree: PyTree, label: Part) -> list[Part]:
@@ -327,7 +327,9 @@ class Replica(abc.ABC):
                 x.delete()
         memory.release()  # On a CPU, the new state may not fit into the gaps of the old one.
         params = self.current.params
-        self.current = TrainState(old.step, params, statistics, states.new_inner(self._run, params))
+        self.current = TrainState(
+            old.step, params, statistics, states.new_inner(self._program, params)
+        )
         self._forget_exchanges()
 
     def settle_all(self) -> None:
@@ -356,11 +358,11 @@ class Replica(abc.ABC):
                 np.copyto(old, array)
                 return old
             if is_key(old):
-                data = self._run.placement.put(np.array(array))
+                data = self._program.placement.put(np.array(array))
                 return jax.random.wrap_key_data(data, dtype=old.dtype)
             is_stacked = old.ndim > 0
             old.delete()
-            place = self._run.placement.put if is_stacked else self._run.placement.replicate
+            place = self._program.placement.put if is_stacked else self._program.placement.replicate
             return jax.block_until_ready(place(np.array(array)))
 
         leaves, structure = jax.tree.flatten(tree)

@@ -103,7 +103,7 @@ class SparseReplica(Replica):
     ) -> Iterator[np.ndarray]:
         """Yields `scale` times the mean of `updates`, for each array of a fragment."""
         # Empty updates fill up the rows, so that a change of the members compiles nothing.
-        count = len(updates) + -len(updates) % self._run.settings.nodes
+        count = len(updates) + -len(updates) % self._program.settings.nodes
         start = 0
         shares = np.pad(np.divide(weights, max(weights)), (0, count - len(updates)))
         for span in self._spans[fragment]:

@@ -14,45 +14,47 @@ from jaxdec._typing import PyTree
 from jaxdec.algorithms.local_updates import FragmentState, LocalStepsState
 from jaxdec.algorithms.outer import RoundingState
 from jaxdec.training.placement import uncached_to_host
-from jaxdec.training.run import Run
+from jaxdec.training.program import Program
 from jaxdec.training.state import TrainState
 from jaxdec.xla.dispatch import Lifted
 
 
-def abstract(run: Run) -> TrainState:
+def abstract(program: Program) -> TrainState:
     """Returns the shapes of the arrays on the device, and zeros for those on the host."""
-    state = run.abstract_state()
+    state = program.abstract_state()
     fragments = tuple(map(_essential, state.opt_state.fragments))
     return with_fragments(state, jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), fragments))
 
 
-def initial(run: Run) -> TrainState:
+def initial(program: Program) -> TrainState:
     """Returns the state at step 0. All outer optimizers of peers begin with zeros."""
-    params, statistics = run.initial_model()
-    fragments = abstract(run).opt_state.fragments
+    params, statistics = program.initial_model()
+    fragments = abstract(program).opt_state.fragments
     for x, z in zip(jax.tree.leaves(params), anchors(params, fragments), strict=True):
         np.copyto(z, uncached_to_host(x))
         z[np.isinf(z)] = 0
-    step = run.placement.replicate(np.zeros([], np.int32))
-    return with_fragments(TrainState(step, params, statistics, new_inner(run, params)), fragments)
+    step = program.placement.replicate(np.zeros([], np.int32))
+    return with_fragments(
+        TrainState(step, params, statistics, new_inner(program, params)), fragments
+    )
 
 
-def new_inner(run: Run, params: PyTree) -> LocalStepsState:
+def new_inner(program: Program, params: PyTree) -> LocalStepsState:
     """Returns a new optimizer state without fragments, which are never allocated."""
-    return _inner_init(run)(params)
+    return _inner_init(program)(params)
 
 
-def lower_inner(run: Run) -> jax.stages.Lowered:
+def lower_inner(program: Program) -> jax.stages.Lowered:
     """Lowers the program of `new_inner`."""
-    return _inner_init(run).lower(run.abstract_state().params)
+    return _inner_init(program).lower(program.abstract_state().params)
 
 
-def _inner_init(run: Run) -> Lifted:
+def _inner_init(program: Program) -> Lifted:
     def init(params: PyTree) -> LocalStepsState:
-        state: Any = run.tx.init(params)
+        state: Any = program.tx.init(params)
         return state._replace(fragments=())
 
-    placement = run.placement
+    placement = program.placement
     return placement.lift(init, donate_argnums=(), out_shardings=placement.stacked)
 
 
@@ -73,7 +75,7 @@ def buffers(params: PyTree, fragments: tuple[FragmentState, ...], kind: Any) -> 
     return _merged(params, trees) if trees else []
 
 
-def as_saved(run: Run, state: TrainState) -> TrainState:
+def as_saved(program: Program, state: TrainState) -> TrainState:
     """Returns a state as the other engines save it. The added arrays take no memory."""
 
     def completed(fragment: FragmentState, like: FragmentState) -> FragmentState:
@@ -84,7 +86,7 @@ def as_saved(run: Run, state: TrainState) -> TrainState:
             fragment = fragment._replace(outer=(*fragment.outer, zeros))
         return fragment._replace(snapshot=None if like.snapshot is None else fragment.anchor)
 
-    likes = run.abstract_state().opt_state.fragments
+    likes = program.abstract_state().opt_state.fragments
     return with_fragments(state, tuple(map(completed, state.opt_state.fragments, likes)))
 
 

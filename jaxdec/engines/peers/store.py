@@ -55,7 +55,7 @@ class PeerStore(Store):
     def _check_terms(self) -> None:
         console = console_for(self.run.processes)
         if self._peer is not None:
-            examples_of(self.run)  # Its error must come before this peer defines the run.
+            examples_of(self.run.data)  # Its error must come before this peer defines the run.
             note = functools.partial(console.print, soft_wrap=True)
             own = membership.protocol(self.folder)
             self.run = terms.check(self.run, self._peer, note, own)
@@ -65,7 +65,7 @@ class PeerStore(Store):
         run = self.run
 
         def resume(saved: Saved) -> Start:
-            like = states.abstract(run)
+            like = states.abstract(run.program)
             found = saved.restore(array_names.Selection(array_names.named_leaves(like)), [0])
             return Start(array_names.map_named(found.get, like), [])
 
@@ -79,13 +79,13 @@ class PeerStore(Store):
 
             note(f"starting at step {saved.step} from the mean state in {self.source.folder}")
             converting = restore.conversion_from(self.source, run)
-            state = converting.state(read, self.source.step, None, states.abstract(run))
+            state = converting.state(read, self.source.step, None, states.abstract(run.program))
             start = Start(state, [], position=self._position(saved))
-        start = start or Start(states.initial(run), [])
+        start = start or Start(states.initial(run.program), [])
         if self.folder is not None:
             self.checkpoints = Checkpoints(
                 self.folder,
-                streams=run.model.bytes > LARGE_BYTES,
+                streams=run.program.model.bytes > LARGE_BYTES,
                 keep_every=run.settings.keep_every,
                 start=int(start.state.step),
             )

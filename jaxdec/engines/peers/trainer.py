@@ -102,13 +102,15 @@ def _take_part(
     run = context.run
     start = int(context.state.step)
     _introduce(context, peer)
-    replica = kinds.replica(run, context.state, peer.id, batches_of(run, start), store.protocol)
+    replica = kinds.replica(
+        run.program, context.state, peer.id, batches_of(run.data, start), store.protocol
+    )
     stack.callback(replica.close)
     outputs = Outputs(context, replica, peer, stack)
-    plan = kinds.plan(run, tuning.of_run(peer))
+    plan = kinds.plan(run.settings, tuning.of_run(peer))
     is_restored = store.source is not None
-    plan = dataclasses.replace(plan, has_changed_inner=terms.has_changed_inner(run, peer))
-    rounds = Rounds(peer, plan, replica, outputs, start, is_restored, examples_of(run))
+    plan = dataclasses.replace(plan, has_changed_inner=terms.has_changed_inner(run.program, peer))
+    rounds = Rounds(peer, plan, replica, outputs, start, is_restored, examples_of(run.data))
     try:
         step, model = rounds.run()
     except (LeavingError, CheckpointError, ConfigError, DataError, HostsError, OSError) as error:
@@ -149,7 +151,7 @@ def _introduce(context: RunContext, peer: Peer) -> None:
             f"to add a peer on this machine, start the same program with {options.HUB}="
             f"{peer.own_hub}; this hub ends with this process, and jaxdec hub starts a lasting one"
         )
-    if unknown := schedules.unknown_in(run):
+    if unknown := schedules.unknown_in(run.program):
         note(
             f"warning: the optimizer's {', '.join(unknown)} counts this peer's own steps, so a "
             "schedule in it does not follow the run; use optax.scale_by_schedule instead"

@@ -21,7 +21,9 @@ from jaxdec.peers.peer import Peer
 from jaxdec.peers.records import Speed, Tuning
 from jaxdec.training.configuration import automatic
 from jaxdec.training.configuration.settings import resolve
+from jaxdec.training.program import Program
 from jaxdec.training.run import Run
+from jaxdec.training.run_data import RunData
 
 TIMED_STEPS = 3
 TERM = "tuning"  # The key of a `Tuning` in the terms of a run.
@@ -30,10 +32,10 @@ TERM = "tuning"  # The key of a `Tuning` in the terms of a run.
 def with_config(run: Run, config: ConfigDict) -> Run:
     """Returns a run with the exchanges and the outer optimizer of `config`."""
     new = resolve(config)
-    settings = dataclasses.replace(run.settings, config=config, sync=new.sync, outer=new.outer)
-    algorithm = dataclasses.replace(run.algorithm, settings=settings, sync=new.sync)
-    changed = {"settings": settings, "algorithm": algorithm, "phases": settings.phases}
-    return dataclasses.replace(run, config=config, **changed)  # type: ignore[arg-type]
+    settings = dataclasses.replace(run.settings, config=new.config, sync=new.sync, outer=new.outer)
+    algorithm = dataclasses.replace(run.program.algorithm, settings=settings, sync=new.sync)
+    run = run.with_program(settings=settings, algorithm=algorithm)
+    return dataclasses.replace(run, config=new.config)
 
 
 def measured(
@@ -43,14 +45,16 @@ def measured(
 
     `given` is the config with "auto". The run is unchanged if another peer has been quicker.
     """
-    own, size = _time(run, peer)
+    own, size = _time(run.program, run.data, peer)
     if not (speeds := survey.speeds(peer, own, size, note)):
         return run, None
     speed = pacing.typical(speeds)
     outer = given.outer
     settings = run.settings
     peers = max(settings.nodes, len(speeds))
-    shares = fragments.shares(run.model.params, kinds.of(settings) == "exact", outer.fragments)
+    shares = fragments.shares(
+        run.program.model.params, kinds.of(settings) == "exact", outer.fragments
+    )
     work = pacing.Work(kinds.of(settings), peers, settings.steps, size, shares)
     limit = 1e9 * (outer.hub_gb_per_hour or math.inf)
     # The fragments are fixed, and later peers may have slower links.
@@ -87,9 +91,9 @@ def announce(peer: Peer) -> None:
         survey.announce(peer, tuning)
 
 
-def _time(run: Run, peer: Peer) -> tuple[Speed, int]:
+def _time(program: Program, run_data: RunData, peer: Peer) -> tuple[Speed, int]:
     """Times steps and an exchange on a copy of the model. Also returns a message's size."""
-    trial = kinds.replica(run, states.initial(run), peer.id, batches_of(run, 0))
+    trial = kinds.replica(program, states.initial(program), peer.id, batches_of(run_data, 0))
     with contextlib.closing(trial):
         trial.try_exchanges()  # It compiles.
         began = time.monotonic()
@@ -97,7 +101,7 @@ def _time(run: Run, peer: Peer) -> tuple[Speed, int]:
         blocked = time.monotonic() - began - background
         ends = []
         for step in range(TIMED_STEPS + 2):  # A call waits for the step before, as in training.
-            trial.train(0, step % run.settings.steps, 0)
+            trial.train(0, step % program.settings.steps, 0)
             ends.append(time.monotonic())
         jax.block_until_ready(trial.current)
     step_seconds = max(statistics.median(np.diff(ends[1:]).tolist()), 1e-6)

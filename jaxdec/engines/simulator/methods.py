@@ -33,6 +33,7 @@ from jaxdec.topology import pairs as graph
 from jaxdec.training.build import build as build_run
 from jaxdec.training.configuration import factories
 from jaxdec.training.configuration.settings import AlgorithmSettings
+from jaxdec.training.program import Program
 from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 
@@ -88,7 +89,7 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
       start: the state from which an asynchronous method starts, if not the initial one.
     """
     n, total = config.nodes, config.steps * config.nodes
-    cluster = _cluster(config, run)
+    cluster = _cluster(config, run.program if run else None)
     name = config.clock.method
     if name in ("allreduce", "dpsgd"):
         return Method(cluster, _steps(config, cluster))
@@ -96,9 +97,11 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
     gradient: Gradient = no_gradient
     first = 0 if start is None else int(start.step)
     if run is not None:
-        update, start = build.make_update_fn(run), start or run.initial_state()
+        update, start = build.make_update_fn(run.program), start or run.program.initial_state()
         sharding = shardings.worker_shardings(jax.local_devices(), config.mesh.data)[0]
-        replicas = [build.replica(run, update, start, i, first, sharding) for i in range(n)]
+        replicas = [
+            build.replica(run.settings, update, start, i, first, sharding) for i in range(n)
+        ]
         gradient = _gradient(run, first)
     if name == "parameter_server":
         del replicas[1:]
@@ -109,7 +112,7 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
         events = ParameterServer(cluster, replicas[0], gradient, total)
     elif name == "wait_free":
         run = run or refuse("timing without training", "set config.clock.timing_only=False")
-        events = WaitFree(cluster, replicas, gradient, run)
+        events = WaitFree(cluster, replicas, gradient, run.program)
         replicas = events.replicas
     else:
         asks, mode = graph.pairs(factories.make_topology(config)).asks, config.asynchronous.mode
@@ -118,11 +121,11 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
     return Method(cluster, events, replicas, asks)
 
 
-def _cluster(config: ConfigDict, run: Run | None) -> Cluster:
+def _cluster(config: ConfigDict, program: Program | None) -> Cluster:
     fields, n = config.clock, config.nodes
     size = fields.model_bytes
     if size is None:
-        size = build.model_bytes(run or build_run(config, abstract=True))
+        size = build.model_bytes(program or build_run(config, abstract=True).program)
     compute = Compute(fields.seconds, fields.spread)
     times = GradientTimes(
         n,
@@ -147,9 +150,9 @@ def _cluster(config: ConfigDict, run: Run | None) -> Cluster:
 
 def _gradient(run: Run, first: int) -> Gradient:
     """Returns a function that computes a worker's gradient on its next batch."""
-    gradient_fn = make_gradient_fn(run)
-    rotates = shared_data.rotates(run)
-    batches = [build.batches(run, i, first, rotates=rotates) for i in range(run.config.nodes)]
+    gradient_fn = make_gradient_fn(run.program)
+    rotates = shared_data.rotates(run.data)
+    batches = [build.batches(run.data, i, first, rotates=rotates) for i in range(run.config.nodes)]
 
     def gradient(worker: int, model: Model, number: int) -> tuple[PyTree, PyTree, PyTree]:
         return gradient_fn(worker, model, next(batches[worker]), number)

@@ -44,13 +44,13 @@ def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callbac
             "start one process, or remove it"
         )
     config, store = checked(run.config), Store(run, folder)
-    if config.clock.method in ("parameter_server", "wait_free") and run.draws_in_order:
+    if config.clock.method in ("parameter_server", "wait_free") and run.data.draws_in_order:
         raise ConfigError(
             f"config.clock.method={config.clock.method!r} does not support train as an iterator "
             "shared by all nodes; pass arrays, an indexable dataset, or jaxdec.each_node(load)"
         )
     if config.clock.model_bytes is None:
-        config.clock.model_bytes = build.model_bytes(run)
+        config.clock.model_bytes = build.model_bytes(run.program)
     with start_run(store, callbacks) as session:
         if session is not None:
             session.log.note(f"time is virtual, for clock.method={config.clock.method!r}")
@@ -109,7 +109,9 @@ def _origin(session: RunContext) -> TrainState:
     if folder is not None and folder.exists():
         saved = stored.latest(folder, str(folder))
         saved.verify()
-        return restore.resumed_state(run, saved.restore, saved.step, saved.nodes, lambda note: None)
+        return restore.resumed_state(
+            run.program, saved.restore, saved.step, saved.nodes, lambda note: None
+        )
     store = Store(run, None)
     with store.open():
         return store.start(lambda note: None).state
@@ -152,7 +154,9 @@ def _train_asynchronous(
         session.log.note(f"repeating the simulation up to step {resumed}")
     method, reporter = methods.make(config, run, origin), Reporter(session)
     session.log.amend = lambda step, metrics: {**metrics, "virtual_seconds": throughput.seconds}
-    size = build.model_bytes(run)  # As in synchronous runs, `clock.model_bytes` only sets times.
+    size = build.model_bytes(
+        run.program
+    )  # As in synchronous runs, `clock.model_bytes` only sets times.
     earlier = _earlier_bytes(session, method.events) if resumed == first else 0
     for step, window in _checked_steps(
         method, throughput, reporter.failures, first, config.log_every
@@ -174,7 +178,7 @@ def _train_asynchronous(
             raise TrainingInterruptedError(reporter.step)
         if reporter.is_stopped or step == config.steps:  # Later exchanges are in no result.
             break
-    if not shared_data.rotates(run):
+    if not shared_data.rotates(run.data):
         shared_data.warn_if_unequal(throughput.shares)
     if session.folder is not None:
         method.save_mixing(session.folder)
@@ -201,7 +205,7 @@ def _earlier_bytes(session: RunContext, events: object) -> int:
     """
     if not isinstance(events, WaitFree):
         return 0
-    until, n = session.run.bytes_until, session.run.settings.nodes
+    until, n = session.run.traffic.bytes_until, session.run.settings.nodes
 
     def excess(step: int) -> int:  # It is whole, so that a resumed run recovers `earlier` exactly.
         return round(events.sent / n - until(step))

@@ -17,7 +17,7 @@ from jaxdec.engines.node import update_keywords
 from jaxdec.engines.simulator.ad_psgd import Asynchronous, Cluster, Gradient, Read
 from jaxdec.engines.simulator.mailboxes import Call, Mailbox, MailboxGossip, refuse
 from jaxdec.training import schedules
-from jaxdec.training.run import Run
+from jaxdec.training.program import Program
 from jaxdec.training.step import shared_key
 from jaxdec.xla.jaxprs import is_collective, walk
 
@@ -35,19 +35,21 @@ class WaitFree(Asynchronous):
       sent: the bytes of all messages that have entered a NIC's queue.
     """
 
-    def __init__(self, cluster: Cluster, start: Sequence[Replica], gradient: Gradient, run: Run):
-        super().__init__(cluster, gradient, run.settings.steps * cluster.workers)
+    def __init__(
+        self, cluster: Cluster, start: Sequence[Replica], gradient: Gradient, program: Program
+    ):
+        super().__init__(cluster, gradient, program.settings.steps * cluster.workers)
         self.replicas = [
             Replica(x.model, partial(self._update, i), gradients=x.gradients, passes_count=True)
             for i, x in enumerate(start)
         ]
-        self.sent, self._run, self._matrix = 0, run, run.topology.matrix(0)
-        self._scale = cluster.model_bytes / model_bytes(run)
-        self._calls = _calls_of(run, start[0].model.opt_state)
+        self.sent, self._program, self._matrix = 0, program, program.topology.matrix(0)
+        self._scale = cluster.model_bytes / model_bytes(program)
+        self._calls = _calls_of(program, start[0].model.opt_state)
         self._mailboxes = [list(map(_empty_mailbox, self._calls)) for _ in start]
         self._waiting: dict[_Link, list[np.ndarray]] = {}
         self._busy: set[_Link] = set()
-        self._compiled = jax.jit(partial(_on_worker, run))
+        self._compiled = jax.jit(partial(_on_worker, program))
 
     def begin(self, worker: int) -> None:
         if (ticket := next(self.tickets, None)) is not None:
@@ -62,7 +64,7 @@ class WaitFree(Asynchronous):
 
     def _update(self, worker: int, grads: PyTree, *given: Any) -> tuple[PyTree, PyTree]:
         """Runs the method on one worker, and posts its messages."""
-        grads, extra = grads if update_keywords(self._run) else (grads, {})
+        grads, extra = grads if update_keywords(self._program) else (grads, {})
         outputs = self._compiled(worker, self._mailboxes[worker], extra, grads, *given)
         params, state, posted = jax.block_until_ready(outputs)  # Arrivals overwrite the mailboxes.
         for call, (is_due, rows) in enumerate(jax.device_get(posted)):
@@ -85,7 +87,7 @@ class WaitFree(Asynchronous):
             message.extend(self._waiting.pop(link))
 
         def passed() -> None:
-            clock.at(clock.now + self._run.config.clock.latency, arrive)
+            clock.at(clock.now + self._program.settings.config.clock.latency, arrive)
             self._busy.remove(link)
             self._transmit(link)
 
@@ -109,51 +111,53 @@ def _empty_mailbox(call: Call) -> Mailbox:
     return [np.zeros((slots, *x.shape[1:]), x.dtype) for x in call.rows], np.zeros(slots)
 
 
-def _step(run: Run, mailboxes: list[Mailbox] | None, extra: Any, *given: Any) -> Any:
+def _step(program: Program, mailboxes: list[Mailbox] | None, extra: Any, *given: Any) -> Any:
     """Returns a worker's next parameters and optimizer state, and its calls of gossip."""
     grads, state, params, step, count = given  # The run's step, and the worker's own.
-    gossip = run.gossip._copy_as(MailboxGossip, mailboxes=mailboxes)
-    algorithm = dataclasses.replace(run.algorithm, found=None)  # It could make `step` the phase.
-    if run.settings.asynchronous.schedule == "global":
+    gossip = program.gossip._copy_as(MailboxGossip, mailboxes=mailboxes)
+    algorithm = dataclasses.replace(
+        program.algorithm, found=None
+    )  # It could make `step` the phase.
+    if program.settings.asynchronous.schedule == "global":
         algorithm = schedules.following(algorithm, step, count)
     else:
         step = count
-    tx = algorithm(gossip, lambda _: run.settings.schedule(step))
+    tx = algorithm(gossip, lambda _: program.settings.schedule(step))
     extra = extra | {STEP: step} if STEP in algorithm.extra_args else extra
-    key = shared_key(run.settings.seed, count, run.settings.nodes)
+    key = shared_key(program.settings.seed, count, program.settings.nodes)
     updates, state = tx.update(grads, state, params, phase=count, key=key, **extra)
     return optax.apply_updates(params, updates), state, gossip.calls
 
 
-def _on_worker(run: Run, worker: jax.Array, *given: Any) -> PyTree:
+def _on_worker(program: Program, worker: jax.Array, *given: Any) -> PyTree:
     """Runs `_step` where `axis_index` is `worker`. Only what depends on that is batched."""
 
     def update() -> PyTree:
-        params, state, calls = _step(run, *given)
+        params, state, calls = _step(program, *given)
         return params, state, [(call.is_due, call.rows) for call in calls]
 
-    every = jax.vmap(update, axis_name=run.gossip.axis_name, axis_size=run.settings.nodes)()
+    every = jax.vmap(update, axis_name=program.gossip.axis_name, axis_size=program.settings.nodes)()
     return jax.tree.map(lambda x: x[worker], every)
 
 
-def _calls_of(run: Run, state: PyTree) -> list[Call]:
+def _calls_of(program: Program, state: PyTree) -> list[Call]:
     """Traces the method, and returns its calls. Only the shapes of their arrays may be used."""
-    if "value_fn" in run.algorithm.extra_args:
+    if "value_fn" in program.algorithm.extra_args:
         refuse("an optimizer that needs value_fn", "pass another")
-    if run.objective.spans_nodes:
+    if program.objective.spans_nodes:
         refuse("axis_name='node' in the model or loss", "use axis_name=None")
     calls = []
 
     def update(state: PyTree, params: PyTree, step: jax.Array) -> None:
-        extra = run.algorithm.example_args(params)
-        calls.extend(_step(run, None, extra, params, state, params, step, step)[2])
+        extra = program.algorithm.example_args(params)
+        calls.extend(_step(program, None, extra, params, state, params, step, step)[2])
 
     try:
-        axes = [(run.gossip.axis_name, run.settings.nodes)]
-        jaxpr = jax.make_jaxpr(update, axis_env=axes)(state, run.model.params, 0)
+        axes = [(program.gossip.axis_name, program.settings.nodes)]
+        jaxpr = jax.make_jaxpr(update, axis_env=axes)(state, program.model.params, 0)
     except (jax.errors.ConcretizationTypeError, jax.errors.TracerIntegerConversionError):
         refuse("phase as a Python int", "use gossip(..., every=K), or jnp.where on phase")
-    if any(call.topology is not run.gossip.topology for call in calls):
+    if any(call.topology is not program.gossip.topology for call in calls):
         refuse("gossip.on", "use the run's graph")
     for each in filter(is_collective, walk(jaxpr.eqns)):
         what = f"collectives, or gossip inside a loop, condition or jit ({each.primitive.name})"

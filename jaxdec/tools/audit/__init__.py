@@ -33,9 +33,12 @@ from jaxdec.training.configuration import automatic, elastic, factories, spannin
 from jaxdec.training.configuration.completion import completed
 from jaxdec.training.configuration.settings import resolve, resolve_mesh
 from jaxdec.training.configuration.variants import with_allreduce
+from jaxdec.training.evaluator import Evaluator
 from jaxdec.training.optimizer.algorithm import Factory
+from jaxdec.training.program import Program
 from jaxdec.training.reporting.throughput import model_flops
 from jaxdec.training.run import Run
+from jaxdec.training.run_traffic import Traffic
 from jaxdec.training.tasks.task import Task
 from jaxdec.xla import flops, hlo
 from jaxdec.xla.compiler import Options
@@ -161,7 +164,9 @@ def audit(
     run = build_for(config, target)
     if spans := spans_hosts(config, target):
         warn(spans)
-    needs_baseline = compares and (config.algorithm.name != "allreduce" or run.gossip.few_bits)
+    needs_baseline = compares and (
+        config.algorithm.name != "allreduce" or run.program.gossip.few_bits
+    )
     baseline = build_for(with_allreduce(config), target) if needs_baseline else None
     found = audit_run(run, target, phases, baseline, all_stages=all_stages)
     return dataclasses.replace(found, run=run if compares and config.nodes > 1 else None)
@@ -177,23 +182,23 @@ def audit_run(
 ) -> Audit:
     """Like `audit`, for a run from `build_for` and, optionally, its all-reduce `baseline`."""
     if phases is None:
-        phases = sorted(set(run.phases))
-    if "float16" in run.objective.product_dtypes:
+        phases = sorted(set(run.program.phases))
+    if "float16" in run.program.objective.product_dtypes:
         target = target.in_float16()
     steps = [(run, phase) for phase in phases]
     compiled = _compile_all(steps if baseline is None else [*steps, (baseline, 0)], target)
     memory = None
     if all_stages:
-        stages = run.lower_initialization().values(), run.lower_evaluation().values()
-        memory = _memory(run, target, compiled[: len(phases)], *stages)
+        stages = run.program.lower_initialization().values(), run.evaluator.lower().values()
+        memory = _memory(run.evaluator, target, compiled[: len(phases)], *stages)
     return Audit(
         target=target,
-        options=run.placement.compiler_options or {},
+        options=run.program.placement.compiler_options or {},
         phases=dict(zip(phases, compiled, strict=False)),
-        least_host_bytes={phase: _least_host_bytes(run, phase, target) for phase in phases},
+        least_host_bytes={phase: _least_host_bytes(run.traffic, phase, target) for phase in phases},
         allreduce=None if baseline is None else compiled[-1],
         memory=memory,
-        cycle=() if run.algorithm.pattern.branches else run.phases,
+        cycle=() if run.program.algorithm.pattern.branches else run.program.phases,
         nodes=run.settings.nodes,
     )
 
@@ -210,18 +215,22 @@ def _audit_peer(config: ConfigDict, target: Target, all_stages: bool) -> Audit:
     alone.update(engine="spmd", nodes=1, batch_size=settings.node_batch_size)
     alone.outer.weights = None
     run = build_for(alone, target)
-    if "float16" in run.objective.product_dtypes:
+    if "float16" in run.program.objective.product_dtypes:
         target = target.in_float16()
-    step = _compile(peer_step.lower(run), run, target)
+    step = _compile(peer_step.lower(run.program), run.program, target)
     memory = None
     if all_stages:
-        scores = [x for name, x in run.lower_evaluation().items() if name == "node scores"]
-        memory = _memory(run, target, [step], [peer_states.lower_inner(run)], scores)
-    return Audit(target, run.placement.compiler_options or {}, {0: step}, {0: 0.0}, None, memory)
+        scores = [x for name, x in run.evaluator.lower().items() if name == "node scores"]
+        memory = _memory(
+            run.evaluator, target, [step], [peer_states.lower_inner(run.program)], scores
+        )
+    return Audit(
+        target, run.program.placement.compiler_options or {}, {0: step}, {0: 0.0}, None, memory
+    )
 
 
 def _memory(
-    run: Run,
+    evaluator: Evaluator,
     target: Target,
     steps: Sequence[Compiled],
     *stages: Iterable[jax.stages.Lowered],
@@ -232,7 +241,7 @@ def _memory(
         [buffers(lowered.compile(compiler_options=options)) for lowered in stage]
         for stage in stages
     )
-    return summarize(run, target, initialization, [step.memory for step in steps], evaluation)
+    return summarize(evaluator, target, initialization, [step.memory for step in steps], evaluation)
 
 
 def build_for(
@@ -285,7 +294,12 @@ def _compile_all(steps: Sequence[tuple[Run, int]], target: Target) -> list[Compi
     pool = ThreadPoolExecutor(os.cpu_count())
     try:
         compiling = [
-            pool.submit(_compile, run.lower_packed(phase, run.batch_shapes - 1), run, target)
+            pool.submit(
+                _compile,
+                run.program.lower_packed(phase, run.program.batch_shapes - 1),
+                run.program,
+                target,
+            )
             for run, phase in steps
         ]
         return [each.result() for each in compiling]
@@ -293,20 +307,22 @@ def _compile_all(steps: Sequence[tuple[Run, int]], target: Target) -> list[Compi
         pool.shutdown(cancel_futures=True)
 
 
-def _compile(lowered: jax.stages.Lowered, run: Run, target: Target) -> Compiled:
-    mesh = run.placement.mesh
+def _compile(lowered: jax.stages.Lowered, program: Program, target: Target) -> Compiled:
+    mesh = program.placement.mesh
     assert mesh is not None
-    return analyze(lowered, mesh, target, peak_seconds(run, target))
+    return analyze(lowered, mesh, target, peak_seconds(program, target))
 
 
-def peak_seconds(run: Run, target: Target) -> float:
+def peak_seconds(program: Program, target: Target) -> float:
     """Returns the time of the model's FLOPs per step at the target's peak, or 0 if unknown."""
-    counts = model_flops(run, run.abstract_batch(run.batch_shapes - 1))
+    counts = model_flops(program, program.abstract_batch(program.batch_shapes - 1))
     seconds = flops.peak_seconds(counts, target.devices[0].device_kind)
     seconds = seconds or counts.total() / target.chip.flops
-    if run.shares is not None:  # The target's devices are equal, so all wait for the largest share.
-        seconds *= run.shares.most / run.shares.mean
-    return seconds * run.settings.nodes / len(target.devices)
+    if (
+        program.shares is not None
+    ):  # The target's devices are equal, so all wait for the largest share.
+        seconds *= program.shares.most / program.shares.mean
+    return seconds * program.settings.nodes / len(target.devices)
 
 
 def analyze(
@@ -342,40 +358,52 @@ def _hosts(mesh: jax.sharding.Mesh, target: Target) -> tuple[int, ...]:
     return tuple(host[device.id] for device in mesh.devices.flat)
 
 
-def _least_host_bytes(run: Run, phase: int, target: Target) -> float:
-    params, topology = run.model.params, run.topology
+def _least_host_bytes(traffic: Traffic, phase: int, target: Target) -> float:
+    params, topology = traffic.program.model.params, traffic.program.topology
     hosts = len(set(target.hosts))
-    sync, round_, name = run.settings.sync, phase, run.config.algorithm.name
+    sync, round_, name = (
+        traffic.program.settings.sync,
+        phase,
+        traffic.program.settings.config.algorithm.name,
+    )
     if sync is not None:
         if (exchange := sync.finished(phase)) is None:
             return 0.0
-        round_, name = exchange.round, run.config.outer.name
+        round_, name = exchange.round, traffic.program.settings.config.outer.name
         owners, leaves = sync.assign(params), jax.tree.leaves(params)
         params = [x for i, x in enumerate(leaves) if owners[i] == exchange.fragment]
     if name == "sparseloco":  # On a ring, a host passes on all messages but those of the next.
-        return run.bytes_sent(phase) / max(topology.n - 1, 1) * topology.n * (hosts - 1) / hosts
+        return traffic.bytes_sent(phase) / max(topology.n - 1, 1) * topology.n * (hosts - 1) / hosts
     all_reduces = name in factories.ALL_REDUCING
-    sends_links = run.settings.has_references and not references.is_exact(topology, round_)
-    if not (all_reduces or sends_links) and run.gossip.slices_means:
-        between = Gossip(complete(hosts), wire_dtype=run.gossip.wire_dtype)
-        one = run.gossip.bytes_sent(params, 0)
-        models = run.bytes_sent(phase) / one if run.algorithm.has_method else 1
+    sends_links = traffic.program.settings.has_references and not references.is_exact(
+        topology, round_
+    )
+    if not (all_reduces or sends_links) and traffic.program.gossip.slices_means:
+        between = Gossip(complete(hosts), wire_dtype=traffic.program.gossip.wire_dtype)
+        one = traffic.program.gossip.bytes_sent(params, 0)
+        models = traffic.bytes_sent(phase) / one if traffic.program.algorithm.has_method else 1
         return models * between.bytes_sent(params, 0)
     if all_reduces:
-        return bytes_reduced(run.gossip, params, hosts)
-    flat = dataclasses.replace(run.gossip, local_axis=None, specs=None)
-    assert run.placement.mesh is not None
-    of_devices = _hosts(run.placement.mesh, target)
+        return bytes_reduced(traffic.program.gossip, params, hosts)
+    flat = dataclasses.replace(traffic.program.gossip, local_axis=None, specs=None)
+    assert traffic.program.placement.mesh is not None
+    of_devices = _hosts(traffic.program.placement.mesh, target)
     of_nodes = tuple(of_devices[i * len(of_devices) // topology.n] for i in range(topology.n))
 
     def least(round_: int, sent: float) -> float:
         if topology.is_mean(round_) and not sends_links:
-            models = sent / all_reduce_bytes(params, topology.n) if run.algorithm.has_method else 1
+            models = (
+                sent / all_reduce_bytes(params, topology.n)
+                if traffic.program.algorithm.has_method
+                else 1
+            )
             return models * all_reduce_bytes(params, hosts)
         model = sent * topology.n / max(topology.messages(round_), 1)
         return model * least_messages(topology, round_, of_nodes)
 
-    sent = run.algorithm.bytes_by_call(flat, run.model.params, phase, np.array([phase]))
+    sent = traffic.program.algorithm.bytes_by_call(
+        flat, traffic.program.model.params, phase, np.array([phase])
+    )
     return float(sum(least(round_ // (call.every if call else 1), x) for call, (x,) in sent))
 
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from jaxdec.tools.audit.targets import Target
 from jaxdec.training import precision
 from jaxdec.training.device_memory import DEFAULT_GPU_FRACTION, FRACTION, MAX_GPU_FRACTION
-from jaxdec.training.run import Run
+from jaxdec.training.evaluator import Evaluator
 from jaxdec.xla.footprint import Buffers, buffers, peak
 
 __all__ = ["Memory", "buffers", "peak", "summarize"]
@@ -29,7 +29,7 @@ class Memory(NamedTuple):
 
 
 def summarize(
-    run: Run,
+    evaluator: Evaluator,
     target: Target,
     initialization: Sequence[Buffers],
     steps: Sequence[Buffers],
@@ -59,13 +59,16 @@ def summarize(
     for stage, needed in peaks.items():
         if needed <= available:
             continue
-        remedies = list(_activation_remedies(run, stage)) if state < available else []
+        remedies = list(_activation_remedies(evaluator, stage)) if state < available else []
         if is_gpu and needed <= MAX_GPU_FRACTION * capacity:
             remedies.insert(0, f"{FRACTION}={MAX_GPU_FRACTION}")
-        if run.origin and run.origin.lora_rank and run.origin.quantize != "nf4":
+        program = evaluator.program
+        if program.origin and program.origin.lora_rank and program.origin.quantize != "nf4":
             remedies.append("config.model.quantize=nf4")
-        sharding = f"a config.mesh.model above {run.config.mesh.model}, to shard the model"
-        remedies.append("fewer config.nodes" if run.placement.nodes_per_device > 1 else sharding)
+        sharding = f"a config.mesh.model above {program.settings.mesh.model}, to shard the model"
+        remedies.append(
+            "fewer config.nodes" if program.placement.nodes_per_device > 1 else sharding
+        )
         advice.append(
             f"The {stage} will not fit: it needs {needed / 1e9:.3g} GB per device, and "
             f"{available / 1e9:.3g} GB are available. Try {', or '.join(remedies)}."
@@ -73,11 +76,11 @@ def summarize(
     return Memory(peaks, state, available, advice)
 
 
-def _activation_remedies(run: Run, stage: str) -> Iterator[str]:
+def _activation_remedies(evaluator: Evaluator, stage: str) -> Iterator[str]:
     """Yields config changes that would save temporary memory in `stage`, "step" or "evaluation"."""
-    config, shards = run.config, run.settings.mesh.batch_shards
-    if stage == "evaluation" and run.eval_rows > shards:
-        yield f"a config.eval_batch below {run.eval_rows}"
+    config, shards = evaluator.program.settings.config, evaluator.program.settings.mesh.batch_shards
+    if stage == "evaluation" and evaluator.rows > shards:
+        yield f"a config.eval_batch below {evaluator.rows}"
     if stage != "step":
         return
     name = config.model.name if config.task.file is None else None
@@ -87,7 +90,7 @@ def _activation_remedies(run: Run, stage: str) -> Iterator[str]:
     if name == "gpt" and is_fsdp and not config.model.scan_layers:
         yield "config.model.scan_layers=True"
     if name not in (None, "mlp") and config.model.dtype in (None, "float32"):
-        yield f"config.model.dtype={precision.half_dtype(run.placement.device)}"
+        yield f"config.model.dtype={precision.half_dtype(evaluator.program.placement.device)}"
     rows = config.batch_size // config.nodes // shards
     if more := [n for n in range(config.accumulate + 1, rows + 1) if rows % n == 0]:
         yield f"config.accumulate={more[0]}"

@@ -46,7 +46,7 @@ def to_json(audit: Audit) -> dict[str, Any]:
         return results
     if len(audit.target.hosts) == 1:
         return results | {"verdict": ONE_DEVICE}
-    plan = audited.plan(audit.run, audit.target, results)
+    plan = audited.plan(audit.run.program, audit.target, results)
     results |= {"plan": plan, "verdict": f"{results['verdict']}\n{plan['verdict']}"}
     if spans_hosts(audit.run.config, audit.target):
         sent = max(sum(x["host_bytes"] for x in each["collectives"]) for each in results["phases"])

@@ -25,6 +25,7 @@ from jaxdec.training.loop.reporter import Reporter
 from jaxdec.training.loop.run_context import RunContext, keeping_compiled
 from jaxdec.training.loop.store import Store
 from jaxdec.training.processes import JAX_PROCESSES
+from jaxdec.training.program import Program
 from jaxdec.training.reporting.metrics import history_of
 from jaxdec.training.results.result import Result
 from jaxdec.training.run import Run
@@ -60,7 +61,7 @@ class Trial:
 
     def end(self, run: Run, ending: Store | TrainingDivergedError) -> None:
         """Takes the outcome from the store of the finished run, or from its error."""
-        self.metrics = tuple(run.objective.metrics)
+        self.metrics = tuple(run.program.objective.metrics)
         if isinstance(ending, TrainingDivergedError):
             self.outcome = Outcome(run.config, {}, {}, self.rate, str(ending))
         elif self.keeps_result:
@@ -93,7 +94,7 @@ class Family:
         self,
         trials: Sequence[Trial],
         example: Run,
-        at_rate: Callable[[Run], batched.AtRate | None],
+        at_rate: Callable[[Program], batched.AtRate | None],
         naming: Callable[[], contextlib.AbstractContextManager[None]],
         *,
         code_may_differ: bool,
@@ -103,14 +104,14 @@ class Family:
         self.naming = naming
         self.steps = example.settings.steps
         self.idle_note = idle_devices.note(example.settings)
-        if _is_measured(example):
-            device_memory.check(example)
+        if _is_measured(example.program):
+            device_memory.check(example.program)
         self.capacity = _batch_size(example, len(trials), most or MAX_RUNS)
         self.code_may_differ = code_may_differ
         has_rates = self.capacity and len({trial.rate for trial in trials}) > 1
-        self._at_rate = at_rate if has_rates and at_rate(example) else None
+        self._at_rate = at_rate if has_rates and at_rate(example.program) else None
         # `Programs` keep one run's frozen parameters in memory, beside those of the next.
-        self._shares = len(trials) > 1 and tree_bytes(example.model.frozen) <= MAX_BYTES
+        self._shares = len(trials) > 1 and tree_bytes(example.program.model.frozen) <= MAX_BYTES
 
     @property
     def has_ended(self) -> bool:
@@ -121,43 +122,47 @@ class Family:
         """Returns the learning rate of a run if it is a constant of the compiled step."""
         return None if self._at_rate else trial.rate
 
-    def code_of(self, run: Run) -> Hashable:
+    def code_of(self, program: Program) -> Hashable:
         """Returns a value that is equal for runs that can share a compiled step."""
-        return batched.code_of(run) if self._shares and self.code_may_differ else None
+        return batched.code_of(program) if self._shares and self.code_may_differ else None
 
     def programs(self, run: Run) -> batched.Programs | None:
         """Returns jitted functions for the runs with the code of `run`, if they can share any."""
         if not self._shares:
             return None
-        optimizer = self._at_rate(run) if self._at_rate else None
-        return batched.Programs(run, optimizer or (lambda _: run.tx))
+        optimizer = self._at_rate(run.program) if self._at_rate else None
+        return batched.Programs(run, optimizer or (lambda _: run.program.tx))
 
 
-def capacity(run: Run) -> int:
+def capacity(program: Program) -> int:
     """Returns how many simulated runs of this size fit into `MAX_BYTES`, and on one device."""
-    count = MAX_BYTES // (run.model.bytes * run.settings.nodes + tree_bytes(run.model.frozen))
-    if not (count and _is_measured(run)):
+    count = MAX_BYTES // (
+        program.model.bytes * program.settings.nodes + tree_bytes(program.model.frozen)
+    )
+    if not (count and _is_measured(program)):
         return count
-    devices = run.placement.n // run.placement.nodes_per_device
+    devices = program.placement.n // program.placement.nodes_per_device
     # Runs that are stacked keep their initial states too.
-    each = devices * device_memory.needed(run) + tree_bytes(run.abstract_state())
+    each = devices * device_memory.needed(program) + tree_bytes(program.abstract_state())
     return min(count, int((device_memory.limit() or 0) // each))
 
 
-def _is_measured(run: Run) -> bool:
+def _is_measured(program: Program) -> bool:
     """Returns whether a run's memory is worth a compilation before any run trains."""
-    is_alone = run.settings.traits.is_one_program and jax.process_count() == 1
-    return is_alone and not device_memory.is_tiny(run)
+    is_alone = program.settings.traits.is_one_program and jax.process_count() == 1
+    return is_alone and not device_memory.is_tiny(program)
 
 
 def _batch_size(run: Run, count: int, most: int) -> int:
     """Returns how many of `count` runs like `run` train together, or 0 if each trains alone."""
-    if not batched.can_batch(run) or random_graphs.redraw(run.config):  # A batch shares its graph.
+    if not batched.can_batch(run.data) or random_graphs.redraw(
+        run.config
+    ):  # A batch shares its graph.
         return 0
-    if run.placement.mesh is None:
-        return min(most, max(1, capacity(run)))
+    if run.program.placement.mesh is None:
+        return min(most, max(1, capacity(run.program)))
     # With a run for each device, simulating uses all of them too, and compiles less.
-    return min(most, capacity(run)) if count >= run.placement.mesh.size else 0
+    return min(most, capacity(run.program)) if count >= run.program.placement.mesh.size else 0
 
 
 class _Batch(NamedTuple):
@@ -266,12 +271,12 @@ class _Device:
                 self._copies[id(x)] = x, jax.device_put(jax.device_get(x))
             return self._copies[id(x)][1]
 
-        has_frozen = jax.tree.leaves(run.model.frozen)
-        return run.with_frozen(jax.tree.map(move, run.model.frozen)) if has_frozen else run
+        has_frozen = jax.tree.leaves(run.program.model.frozen)
+        return run.with_frozen(jax.tree.map(move, run.program.model.frozen)) if has_frozen else run
 
     def programs(self, batch: _Batch, context: RunContext, rate: float) -> batched.Programs | None:
         """Returns the `Programs` of a run. They are new unless an earlier run has the same code."""
-        key = batch.family, batch.rate, batch.family.code_of(context.run)
+        key = batch.family, batch.rate, batch.family.code_of(context.run.program)
         if key not in self._programs:
             self._programs[key] = programs = batch.family.programs(context.run)
             if programs is not None:
@@ -286,9 +291,9 @@ class _Device:
 def _reporter(context: RunContext, programs: batched.Programs | None) -> Reporter:
     """Returns the reporter of a run, which shares what `programs` have compiled and counted."""
     run = context.run
-    shared = (programs.evaluation(run), programs.sends_like(run)) if programs else ()
+    shared = (programs.evaluation(run), programs.traffic(run)) if programs else ()
     reporter = Reporter(context, *shared)
-    reporter.catch_up(reporter.sender.bytes_until(reporter.step))
+    reporter.catch_up(reporter.traffic.bytes_until(reporter.step))
     return reporter
 
 

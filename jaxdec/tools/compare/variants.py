@@ -20,7 +20,7 @@ from jaxdec.training import arguments
 from jaxdec.training.configuration.defaults import default_config
 from jaxdec.training.experiment import Experiment
 from jaxdec.training.loop import batched
-from jaxdec.training.run import Run
+from jaxdec.training.program import Program
 
 VALIDATION = "validation"
 _Tee = type(itertools.tee([0])[0])
@@ -71,7 +71,7 @@ class Variant:
             given["optimizer"] = _with_rate(optimizer, rate)
         return arguments.parse(**given, seed=seed)
 
-    def traced_optimizer(self, run: Run) -> batched.AtRate | None:
+    def traced_optimizer(self, program: Program) -> batched.AtRate | None:
         """Returns a function that maps a learning rate, which may be a JAX tracer, to an optimizer.
 
         Returns None if only one learning rate is tried, or if the optimizer does not accept a
@@ -80,19 +80,19 @@ class Variant:
         if len(self.rates) == 1:
             return None
         if isinstance(self._arguments["optimizer"], str | None):
-            return batched.named_at_rate(run)
+            return batched.named_at_rate(program)
 
         def algorithm(rate: Any) -> Any:
-            return dataclasses.replace(run.algorithm, own=self.experiment(0, rate).optimizer)
+            return dataclasses.replace(program.algorithm, own=self.experiment(0, rate).optimizer)
 
         def try_update(rate: jax.Array) -> None:
-            algorithm(rate).trace(run.gossip, run.model.params, 0)
+            algorithm(rate).trace(program.gossip, program.model.params, 0)
 
         try:
             jax.eval_shape(try_update, 1.0)
         except (TypeError, ValueError):  # Some optax schedules branch on their peak rate.
             return None
-        return lambda rate: algorithm(rate)(run.gossip)
+        return lambda rate: algorithm(rate)(program.gossip)
 
 
 def warn_of_resets(name: str, shared: Mapping[str, Any], overrides: Mapping[str, Any]) -> None:

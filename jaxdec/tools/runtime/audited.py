@@ -10,7 +10,7 @@ from jaxdec.tools.audit.targets import Target
 from jaxdec.tools.runtime import report
 from jaxdec.tools.runtime.options import Load, load_of, options
 from jaxdec.tools.runtime.profile import Model, Profile
-from jaxdec.training.run import Run
+from jaxdec.training.program import Program
 
 Results = dict[str, Any]  # What `jaxdec audit --json` writes.
 
@@ -56,15 +56,17 @@ def profile_of(target: Target, nodes: int, model: Model) -> Profile:
     )
 
 
-def plan(run: Run, target: Target, results: Results) -> dict[str, Any]:
+def plan(program: Program, target: Target, results: Results) -> dict[str, Any]:
     """Returns what `jaxdec plan --audit` would write for a profile of the target."""
-    nodes, shared = run.settings.nodes, run.placement.nodes_per_device
-    profile = profile_of(target, nodes, Model(run.model_name, run.model.bytes))
+    nodes, shared = program.settings.nodes, program.placement.nodes_per_device
+    profile = profile_of(target, nodes, Model(program.model_name, program.model.bytes))
     profile = dataclasses.replace(
         profile,
         compute=Compute(compute_seconds(results), source="from the audit"),
         hidden=hidden(results),
         devices=profile.devices * shared,
     )
-    load = scheduled(load_of(run.config, profile), results)
-    return report.plan_json(profile, nodes, options(profile, run.config, load, nodes, draws=1))
+    load = scheduled(load_of(program.settings.config, profile), results)
+    return report.plan_json(
+        profile, nodes, options(profile, program.settings.config, load, nodes, draws=1)
+    )

@@ -17,7 +17,8 @@ from jaxdec.engines.host.steps import stepper
 from jaxdec.engines.node import Model, make_gradient_fn
 from jaxdec.topology import Topology
 from jaxdec.training.loop.run_context import no_gc_of_existing_objects
-from jaxdec.training.run import Run
+from jaxdec.training.program import Program
+from jaxdec.training.run_data import RunData
 
 T = TypeVar("T")
 
@@ -65,15 +66,16 @@ class Engine:
 
     Args:
       world: the MPI processes.
-      run: the run to measure.
+      program: the program to measure.
+      run_data: its data.
     """
 
-    def __init__(self, world: World, run: Run):
-        self._world, self._run, self._me = world, run, world.rank
-        params = run.model.params
-        opt_state = run.tx.init(params)
-        self._stepper, self._rounds = stepper(run, self._me, params, opt_state)
-        self._gradient, self._batch = make_gradient_fn(run), build.first_batch(run)
+    def __init__(self, world: World, program: Program, run_data: RunData):
+        self._world, self._program, self._me = world, program, world.rank
+        params = program.model.params
+        opt_state = program.tx.init(params)
+        self._stepper, self._rounds = stepper(program, self._me, params, opt_state)
+        self._gradient, self._batch = make_gradient_fn(program), build.first_batch(run_data)
 
     def time_steps(
         self,
@@ -90,7 +92,7 @@ class Engine:
             waiting for an accelerator.
           overlaps: if False, each gradient computation starts only after all messages have arrived.
         """
-        total, own = self._run.config.steps, self._stepper
+        total, own = self._program.settings.steps, self._stepper
         seconds = np.zeros((total, 3))
         exchange = _Stopwatch(self._world, self._rounds, own.like, total)
         with exchange, no_gc_of_existing_objects():
@@ -102,7 +104,7 @@ class Engine:
                 if not overlaps:
                     exchange.settle()
                 began, before = time.perf_counter(), exchange.waited
-                model = Model(own.params, None, self._run.model.statistics)
+                model = Model(own.params, None, self._program.model.statistics)
                 grads = self._gradient(self._me, model, self._batch, step)[1]
                 jax.block_until_ready(grads)
                 time.sleep(max(0.0, began + least(step) - time.perf_counter()))

@@ -21,7 +21,10 @@ from jaxdec.tools.runtime.fitting import Point
 from jaxdec.training.configuration import variants
 from jaxdec.training.placement import Placement
 from jaxdec.training.processes import JAX_PROCESSES
-from jaxdec.training.run import Run, TrainStep
+from jaxdec.training.program import Program
+from jaxdec.training.run import Run
+from jaxdec.training.run_data import RunData
+from jaxdec.training.train_step import TrainStep
 
 
 def slowest(seconds: float) -> float:
@@ -37,13 +40,13 @@ def _timed(f: Callable[..., Any], argument: Any, **keywords: Any) -> float:
 
 
 def time_steps(
-    run: Run, steps: int, train_step: TrainStep | None = None
+    program: Program, run_data: RunData, steps: int, train_step: TrainStep | None = None
 ) -> tuple[np.ndarray, dict[str, jax.Array]]:
     """Returns the seconds of training steps, [periods, phases], and the last step's metrics."""
-    train_step = train_step or run.train_step()
-    state = train_step.pack(run.initial_state())
+    train_step = train_step or program.train_step()
+    state = train_step.pack(program.initial_state())
     # A user's method may have a cycle that is longer than the run.
-    batches = itertools.chain.from_iterable(run.batches() for _ in itertools.count())
+    batches = itertools.chain.from_iterable(run_data.batches() for _ in itertools.count())
     metrics: dict[str, jax.Array] = {}
 
     def step(batch: Any, phase: int) -> Any:
@@ -51,28 +54,30 @@ def time_steps(
         state, metrics = train_step(state, batch, phase=phase)
         return state, metrics
 
-    seconds = _periods(run, steps, lambda: run.put_batch(next(batches)), step)
+    seconds = _periods(program, steps, lambda: program.put_batch(next(batches)), step)
     return seconds, metrics
 
 
-def time_updates(run: Run, steps: int) -> np.ndarray:
+def time_updates(program: Program, steps: int) -> np.ndarray:
     """Like `time_steps`, for optimizer updates, whose gossip has no gradient to overlap with."""
 
     def update(arguments: tuple[Any, Any, Any], *, phase: int) -> tuple[Any, Any]:
-        extra = run.algorithm.example_args(arguments[0])
-        return run.tx.update(*arguments, phase=phase, key=jax.random.key(0), **extra)
+        extra = program.algorithm.example_args(arguments[0])
+        return program.tx.update(*arguments, phase=phase, key=jax.random.key(0), **extra)
 
-    state, lifted = run.initial_state(), run.placement.lift(update, donate_argnums=())
-    return _periods(run, steps, lambda: (state.params, state.opt_state, state.params), lifted)
+    state, lifted = program.initial_state(), program.placement.lift(update, donate_argnums=())
+    return _periods(program, steps, lambda: (state.params, state.opt_state, state.params), lifted)
 
 
-def _periods(run: Run, steps: int, prepare: Callable[[], Any], f: Callable[..., Any]) -> np.ndarray:
+def _periods(
+    program: Program, steps: int, prepare: Callable[[], Any], f: Callable[..., Any]
+) -> np.ndarray:
     """Times `f(prepare(), phase=)` at least `steps` times, in periods that compile nothing."""
     seconds: list[list[float]] = []
     compiled: set[Hashable] = set()
-    while len(seconds) * len(run.phases) < steps:
+    while len(seconds) * len(program.phases) < steps:
         period, before = [], len(compiled)
-        for phase in run.phases:
+        for phase in program.phases:
             argument = prepare()
             compiled.add((phase, *(x.shape for x in jax.tree.leaves(argument))))
             period.append(_timed(f, argument, phase=phase))
@@ -101,16 +106,16 @@ def time_gradients(run: Run, steps: int) -> tuple[np.ndarray, np.ndarray]:
     """Times steps that send nothing, and splits their seconds into gradient and update."""
     if variants.flags(run.config, config := computing(run.config)):
         run = run.rebuild(config, processes=JAX_PROCESSES)
-    whole = time_steps(run, steps)[0].ravel()[:steps]
+    whole = time_steps(run.program, run.data, steps)[0].ravel()[:steps]
     # Alone, an update pays for a call and for new arrays, and can take longer than a small step.
-    update = min(np.median(time_updates(run, steps)), whole.min() / 2)
+    update = min(np.median(time_updates(run.program, steps)), whole.min() / 2)
     return whole - update, np.full(steps, update)
 
 
-def batch_entries(run: Run) -> float:
+def batch_entries(program: Program) -> float:
     """Returns the size of a device's batch, which grows with its rows and with their length."""
-    entries = sum(x.size // x.shape[0] for x in jax.tree.leaves(run.abstract_batch()))
-    return entries / run.settings.mesh.devices_per_node
+    entries = sum(x.size // x.shape[0] for x in jax.tree.leaves(program.abstract_batch()))
+    return entries / program.settings.mesh.devices_per_node
 
 
 @functools.cache

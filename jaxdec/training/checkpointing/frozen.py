@@ -20,6 +20,7 @@ from jaxdec.training.checkpointing import array_names, base_model, empty_arrays,
 from jaxdec.training.checkpointing.checkpoint import is_saved
 from jaxdec.training.checkpointing.frozen_files import FROZEN, has_frozen, open_frozen
 from jaxdec.training.checkpointing.stored_arrays import place
+from jaxdec.training.program import Program
 from jaxdec.training.run import Run
 
 with epy.lazy_imports():
@@ -28,7 +29,7 @@ with epy.lazy_imports():
 FOLDER = FROZEN
 
 
-def save(run: Run, folder: storage.Path) -> None:
+def save(program: Program, folder: storage.Path) -> None:
     """Writes the frozen parameters to `folder`, the run's workdir.
 
     All JAX processes must call this. Nothing is written if `folder` already holds both frozen
@@ -38,14 +39,14 @@ def save(run: Run, folder: storage.Path) -> None:
       CheckpointError: The parameters cannot be written.
     """
     path = storage.strict(folder / FOLDER)
-    origin, has_any = run.origin, bool(jax.tree.leaves(run.model.frozen))
+    origin, has_any = program.origin, bool(jax.tree.leaves(program.model.frozen))
 
     def is_done() -> bool:
         return (not has_any or has_frozen(folder)) and is_saved(folder)
 
     if hosts.on_process_0(is_done, CheckpointError):
         return
-    refers = origin is not None and not hosts.any_process(not _is_published(run, origin))
+    refers = origin is not None and not hosts.any_process(not _is_published(program, origin))
 
     def refer() -> None:
         if origin is not None:
@@ -57,29 +58,31 @@ def save(run: Run, folder: storage.Path) -> None:
     hosts.on_process_0(refer, CheckpointError)
     if has_any and not refers:
         with as_checkpoint_error(f"writing {path}"), ocp.StandardCheckpointer() as checkpointer:
-            arrays = run.placement.replicate(run.model.frozen, run.frozen_specs)
+            arrays = program.placement.replicate(program.model.frozen, program.frozen_specs)
             checkpointer.save(path, empty_arrays.padded(arrays), force=True)
 
 
-def needs_files(run: Run, folder: storage.Path | None) -> bool:
+def needs_files(program: Program, folder: storage.Path | None) -> bool:
     """Returns whether the run has frozen parameters that `folder` holds, or would have to hold."""
-    if not jax.tree.leaves(run.model.frozen):
+    if not jax.tree.leaves(program.model.frozen):
         return False
     if reference := folder and base_model.read(folder):
-        return not (reference.has_frozen and _is_published(run, reference.origin))
-    return run.origin is None or not _is_published(run, run.origin)
+        return not (reference.has_frozen and _is_published(program, reference.origin))
+    return program.origin is None or not _is_published(program, program.origin)
 
 
-def _is_published(run: Run, origin: Origin) -> bool:
-    """Returns whether the frozen parameters of `run` are those of the published model `origin`."""
-    if run.origin is None or not origin.lora_rank:
+def _is_published(program: Program, origin: Origin) -> bool:
+    """Returns whether `program` freezes the parameters of the published model `origin`."""
+    if program.origin is None or not origin.lora_rank:
         return False
     # A run with the dtype "auto" may resume on another kind of device.
-    dtype = origin.dtype if run.config.model.dtype == "auto" else run.origin.dtype
-    if dataclasses.replace(run.origin, dtype=dtype) != origin:
+    dtype = origin.dtype if program.settings.config.model.dtype == "auto" else program.origin.dtype
+    if dataclasses.replace(program.origin, dtype=dtype) != origin:
         return False
     # Only a user's code can have changed the weights after loading them.
-    return bool(run.settings.model_name) or pretrained.is_published(run.model.frozen, origin)
+    return bool(program.settings.model_name) or pretrained.is_published(
+        program.model.frozen, origin
+    )
 
 
 def read(like: PyTree, folder: storage.Path) -> PyTree:
@@ -133,8 +136,8 @@ def _holds(x: Any, stored: Any) -> bool:
 
 def restored(run: Run, folder: storage.Path) -> Run:
     """Returns a copy of `run` that uses the frozen parameters saved in `folder`."""
-    frozen = run.model.frozen
-    reference = run.origin and base_model.read(folder)
-    if reference and reference.has_frozen and _is_published(run, reference.origin):
+    frozen = run.program.model.frozen
+    reference = run.program.origin and base_model.read(folder)
+    if reference and reference.has_frozen and _is_published(run.program, reference.origin):
         return run  # A second copy would double the memory.
     return run.with_frozen(read(frozen, folder)) if jax.tree.leaves(frozen) else run

@@ -17,6 +17,7 @@ from jaxdec.training.configuration import serialization
 from jaxdec.training.configuration.factories import differences
 from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.placement import Placement
+from jaxdec.training.program import Program
 from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 
@@ -82,21 +83,23 @@ def conversion_from(source: Source, run: Run) -> conversion.Conversion:
       ConfigError: The checkpoint has the state of another optimizer.
     """
     fields = hosts.on_process_0(lambda: _plan(source, run), ConfigError)
-    return conversion.Conversion(**fields | {x: set(fields[x]) for x in _SETS} | {"run": run})
+    return conversion.Conversion(
+        **fields | {x: set(fields[x]) for x in _SETS} | {"program": run.program}
+    )
 
 
 def _plan(source: Source, run: Run) -> dict[str, Any]:
     """Returns the fields of the conversion, for JSON."""
     named = f"config.restore={source.folder}"
     before = workdir.read_config(source.folder, named) | {"nodes": source.nodes}
-    arrays = StoredState(source.folder, source.step).arrays(run.abstract_state())
-    if by_label := node_labels.sources(source.folder, source.nodes, run):
+    arrays = StoredState(source.folder, source.step).arrays(run.program.abstract_state())
+    if by_label := node_labels.sources(source.folder, source.nodes, run.data):
         before["topology"]["order"] = by_label  # Even the same matrix then links other nodes.
-    converting = conversion.for_restore(run, before, arrays, source.step)
+    converting = conversion.for_restore(run.program, before, arrays, source.step)
     converting.by_label = by_label
     if converting.mismatch:
         raise _mismatch(named, converting.mismatch, before, run.config)
-    return vars(converting) | {x: list(getattr(converting, x)) for x in _SETS} | {"run": None}
+    return vars(converting) | {x: list(getattr(converting, x)) for x in _SETS} | {"program": None}
 
 
 def restored_state(source: Source, run: Run, read: conversion.Reader) -> tuple[TrainState, str]:
@@ -150,7 +153,7 @@ def _mismatch(named: str, array: str, source: dict[str, Any], config: ConfigDict
 
 
 def resumed_state(
-    run: Run,
+    program: Program,
     read: conversion.Reader,
     step: int,
     nodes: int,
@@ -161,10 +164,10 @@ def resumed_state(
 
     `like` is the state without the arrays that the checkpoint lacks, if it lacks any.
     """
-    sources, _ = source_nodes(nodes, run.settings.nodes, run.settings.restore_rule)
-    converting = conversion.for_resume(run, nodes, like)
+    sources, _ = source_nodes(nodes, program.settings.nodes, program.settings.restore_rule)
+    converting = conversion.for_resume(program, nodes, like)
     state = converting.state(read, step, sources)
-    note("; ".join([describe_resume(run.settings, step, nodes), *converting.notes]))
+    note("; ".join([describe_resume(program.settings, step, nodes), *converting.notes]))
     return state
 
 

@@ -34,7 +34,7 @@ from jaxdec.training import device_memory
 from jaxdec.training.optimizer import optimizer_noise
 from jaxdec.training.optimizer.algorithm import Algorithm
 from jaxdec.training.placement import Placement
-from jaxdec.training.run import Run
+from jaxdec.training.program import Program
 from jaxdec.training.tasks.objective import Objective
 from jaxdec.xla import internals
 from jaxdec.xla.jaxprs import walk
@@ -54,9 +54,12 @@ _SIDE = 4  # the optimizer sees parameters of at most this size along each axis
 _PERIOD = 65_521  # synthetic arrays repeat after this many entries; a prime, so that rows differ
 
 
-def optimizers(run: Run) -> dict[str, Algorithm]:
+def optimizers(program: Program) -> dict[str, Algorithm]:
     """Returns a run's user-defined optimizers by name. The config describes the built-in ones."""
-    every = {"optimizer": run.algorithm.inner, "outer optimizer": run.algorithm.custom_outer}
+    every = {
+        "optimizer": program.algorithm.inner,
+        "outer optimizer": program.algorithm.custom_outer,
+    }
     return {
         name: dataclasses.replace(algorithm, found=None)  # The probes pass static phases.
         for name, algorithm in every.items()
@@ -64,7 +67,7 @@ def optimizers(run: Run) -> dict[str, Algorithm]:
     }
 
 
-def program_digests(run: Run) -> dict[str, Any]:
+def program_digests(program: Program) -> dict[str, Any]:
     """Returns a digest of the lowered code of the loss and of each optimizer. Nothing is compiled.
 
     Programs with equal digests compute the same, but others may do so too.
@@ -72,8 +75,8 @@ def program_digests(run: Run) -> dict[str, Any]:
 
     def digest(f: Callable[..., Any], *inputs: PyTree) -> dict[str, Any]:
         shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), inputs)
-        program = internals.program_key(jax.jit(f).lower(*shapes))
-        return {"digest": hashlib.sha256(program.encode()).hexdigest()}
+        key = internals.program_key(jax.jit(f).lower(*shapes))
+        return {"digest": hashlib.sha256(key.encode()).hexdigest()}
 
     def first_update(algorithm: Algorithm, params: PyTree) -> Any:
         tx = _on_small_graph(algorithm)
@@ -84,39 +87,45 @@ def program_digests(run: Run) -> dict[str, Any]:
 
         return jax.vmap(update, axis_name="node", axis_size=_NODES)()
 
-    pure, loss = run.model, functools.partial(_loss_and_gradient, run.objective)
-    batch = jax.tree.map(lambda x: x.update(shape=x.shape[1:], sharding=None), run.abstract_batch())
+    pure, loss = program.model, functools.partial(_loss_and_gradient, program.objective)
+    batch = jax.tree.map(
+        lambda x: x.update(shape=x.shape[1:], sharding=None), program.abstract_batch()
+    )
     return {LOSS: attempt(digest, loss, pure.params, pure.statistics, pure.frozen, batch)} | {
         name: attempt(digest, functools.partial(first_update, algorithm), pure.params)
-        for name, algorithm in optimizers(run).items()
+        for name, algorithm in optimizers(program).items()
     }
 
 
 def take(
-    run: Run, like: PyTree, batch: dict[str, Any], shards: int = 1, skip: Container[str] = ()
+    program: Program,
+    like: PyTree,
+    batch: dict[str, Any],
+    shards: int = 1,
+    skip: Container[str] = (),
 ) -> dict[str, Probe]:
     """Probes the loss and each optimizer, except those in `skip`. See `probe_loss` for the rest."""
-    found, arguments = {}, (run.model.params, run.settings.steps, shards)
+    found, arguments = {}, (program.model.params, program.settings.steps, shards)
     if LOSS not in skip:
-        with device_memory.room_for(run.model.frozen if shards == 1 else ()):
-            found[LOSS] = attempt(probe_loss, run.objective, like, batch, shards)
-    chosen = {name: x for name, x in optimizers(run).items() if name not in skip}
+        with device_memory.room_for(program.model.frozen if shards == 1 else ()):
+            found[LOSS] = attempt(probe_loss, program.objective, like, batch, shards)
+    chosen = {name: x for name, x in optimizers(program).items() if name not in skip}
     return found | {name: attempt(probe_optimizer, x, *arguments) for name, x in chosen.items()}
 
 
-def synthetic_batch(run: Run) -> dict[str, Any]:
+def synthetic_batch(program: Program) -> dict[str, Any]:
     """Returns the shape of each array in one device's microbatch, and values to fill it with.
 
     Floats are between 0 and 1, and other values are 0 or 1, which nearly every loss accepts.
     """
-    parts = run.settings.accumulate * run.settings.mesh.batch_shards
+    parts = program.settings.accumulate * program.settings.mesh.batch_shards
     floats = np.linspace(0.1, 0.9, _QUANTILES).tolist()
     return {
         name: {
             "shape": [x.shape[1] // parts, *x.shape[2:]],
             "quantiles": floats if jnp.issubdtype(x.dtype, jnp.inexact) else [0, 1],
         }
-        for name, x in columns(run.abstract_batch()).items()
+        for name, x in columns(program.abstract_batch()).items()
     }
 
 
@@ -385,11 +394,11 @@ def attempt(probe: Callable[..., Probe], *arguments: Any) -> Probe:
         return {"error": message}
 
 
-def hardware(run: Run) -> list[Any]:
+def hardware(program: Program) -> list[Any]:
     """Returns the host, devices, XLA flags and sharding, which can affect rounding."""
     devices = jax.local_devices()
     found = [platform.node(), devices[0].device_kind, len(devices), os.environ.get("XLA_FLAGS")]
-    return found + ([f"{run.model_shards} shards"] if run.model_shards > 1 else [])
+    return found + ([f"{program.model_shards} shards"] if program.model_shards > 1 else [])
 
 
 class Comparison(NamedTuple):

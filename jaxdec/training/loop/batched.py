@@ -16,13 +16,15 @@ import optax
 from jaxdec import data, nodes
 from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
-from jaxdec.data.sources import UserData
-from jaxdec.data.streams import Stream
 from jaxdec.training import device_memory
+from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.evaluation.evaluate import Evaluation
 from jaxdec.training.loop import step_loop
 from jaxdec.training.loop.run_context import RunContext
+from jaxdec.training.program import Program
 from jaxdec.training.run import Run
+from jaxdec.training.run_data import RunData
+from jaxdec.training.run_traffic import Traffic
 from jaxdec.training.state import AXES, TrainState
 from jaxdec.training.step import make_node_step
 from jaxdec.xla import footprint, internals
@@ -31,55 +33,55 @@ from jaxdec.xla import footprint, internals
 AtRate = Callable[[Any], optax.GradientTransformationExtraArgs]
 
 
-def can_batch(run: Run) -> bool:
+def can_batch(run_data: RunData) -> bool:
     """Returns whether a run can be trained together with other runs in this process.
 
     Its nodes must be simulated on one device, at least if it is built under `jax.default_device`.
     The run must not read from a data iterator, because an iterator cannot always be shared. It must
     not use the profiler or Weights & Biases, because both are global to the process.
     """
-    settings, dataset = run.settings, run.dataset
-    is_chosen = settings.nodes_per_device > 1 and run.config.lift == "auto"
+    settings = run_data.settings
+    is_chosen = settings.nodes_per_device > 1 and run_data.settings.config.lift == "auto"
     can_simulate = settings.lift == "simulate" or (is_chosen and jax.process_count() == 1)
     if not (settings.traits.is_one_program and can_simulate):
         return False
-    if run.config.clock.enabled or run.shares:  # These need another training loop or step.
+    if (
+        run_data.settings.config.clock.enabled or run_data.shares
+    ):  # These need another training loop or step.
         return False
-    if isinstance(dataset, UserData):
-        sources = dataset.named_sources(run.placement.own, settings.node_batch_size)
-        if any(isinstance(source, Stream) for source in sources.values()):
-            return False
-    return not (settings.profile_steps or settings.wandb)
+    return not (run_data.streams() or settings.profile_steps or settings.wandb)
 
 
-def builtin_at_rate(run: Run) -> AtRate:
+def builtin_at_rate(program: Program) -> AtRate:
     """Returns a function from a peak learning rate to the optimizer that the run's config names."""
-    shape = run.settings.unit_schedule
-    return lambda rate: run.algorithm(run.gossip, lambda step: rate * shape(step))
+    shape = program.settings.unit_schedule
+    return lambda rate: program.algorithm(program.gossip, lambda step: rate * shape(step))
 
 
-def named_at_rate(run: Run) -> AtRate | None:
+def named_at_rate(program: Program) -> AtRate | None:
     """Like `builtin_at_rate`, but returns None if the algorithm cannot take a traced rate."""
 
     def try_update(rate: jax.Array) -> None:
-        shape = run.settings.unit_schedule
-        settings = dataclasses.replace(run.settings, schedule=lambda step: rate * shape(step))
-        dataclasses.replace(run.algorithm, settings=settings).trace(run.gossip, run.model.params, 0)
+        shape = program.settings.unit_schedule
+        settings = dataclasses.replace(program.settings, schedule=lambda step: rate * shape(step))
+        dataclasses.replace(program.algorithm, settings=settings).trace(
+            program.gossip, program.model.params, 0
+        )
 
     try:
         jax.eval_shape(try_update, 1.0)
     except (TypeError, ValueError):  # A registered algorithm may read its schedule in Python.
         return None
-    return builtin_at_rate(run)
+    return builtin_at_rate(program)
 
 
-def code_of(run: Run) -> Hashable:
+def code_of(program: Program) -> Hashable:
     """Returns a value that is equal for two runs only if their model and loss compute the same.
 
     The weights may differ. A task can depend on its seed in any other way too, for example through
     a constant in the loss, and then one compiled step cannot serve both runs.
     """
-    objective = run.objective
+    objective = program.objective
 
     def compute(
         params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree, step: Any
@@ -94,15 +96,21 @@ def code_of(run: Run) -> Hashable:
             params, *inputs, train=False
         )
 
-    batch = jax.tree.map(lambda x: x.update(shape=x.shape[1:]), run.abstract_batch())
-    inputs = run.model.params, run.model.statistics, run.model.frozen, batch, np.int32(0)
+    batch = jax.tree.map(lambda x: x.update(shape=x.shape[1:]), program.abstract_batch())
+    inputs = (
+        program.model.params,
+        program.model.statistics,
+        program.model.frozen,
+        batch,
+        np.int32(0),
+    )
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), inputs)
     try:
         lowered = jax.jit(compute).lower(*shapes)
     except Exception:  # In evaluation, the loss may need columns that only test batches have.
         return object()
-    program = hashlib.sha256(internals.program_key(lowered).encode()).digest()
-    return program, jax.tree.structure(inputs), objective.assigned, objective.has_infinite
+    digest = hashlib.sha256(internals.program_key(lowered).encode()).digest()
+    return digest, jax.tree.structure(inputs), objective.assigned, objective.has_infinite
 
 
 def _have_same_frozen(runs: Sequence[Run]) -> bool:
@@ -110,17 +118,17 @@ def _have_same_frozen(runs: Sequence[Run]) -> bool:
 
     The values can differ if the runs initialized their models with different seeds.
     """
-    leaves = zip(*(jax.tree.leaves(run.model.frozen) for run in runs), strict=True)
+    leaves = zip(*(jax.tree.leaves(run.program.model.frozen) for run in runs), strict=True)
     return all(x is first or (x == first).all() for first, *others in leaves for x in others)
 
 
-def _can_share_step(run: Run) -> bool:
+def _can_share_step(program: Program) -> bool:
     """The shared step takes neither graphs and masses as data, nor a seed of more than 32 bits."""
-    return not run.given_rounds and run.settings.seed < 2**32
+    return not program.given_rounds and program.settings.seed < 2**32
 
 
-def _rate_and_seed(run: Run, rate: float) -> tuple[float, np.uint32]:
-    return float(rate), np.uint32(run.settings.seed)
+def _rate_and_seed(settings: Settings, rate: float) -> tuple[float, np.uint32]:
+    return float(rate), np.uint32(settings.seed)
 
 
 class Programs:
@@ -144,11 +152,11 @@ class Programs:
         ) -> Any:
             rate, seed = own
             return make_node_step(
-                run.objective,
+                run.program.objective,
                 optimizer(rate),
                 accumulate=run.settings.accumulate,
                 seed=seed,
-                extra_args=run.algorithm.extra_args,
+                extra_args=run.program.algorithm.extra_args,
             )(state, batch, frozen, phase=phase)
 
         one = nodes.simulate(
@@ -156,7 +164,7 @@ class Programs:
             (AXES, 0, None, None),
             (AXES, 0),
             vmapped=run.settings.vmapped,
-            compiler_options=run.placement.compiler_options,
+            compiler_options=run.program.placement.compiler_options,
             disable_passes=run.settings.disable_passes,
         )
 
@@ -168,7 +176,7 @@ class Programs:
             step_all,
             static_argnames="phase",
             donate_argnums=0,
-            compiler_options=run.placement.compiler_options,
+            compiler_options=run.program.placement.compiler_options,
         )
         self.width = 1
         self._run = run
@@ -176,20 +184,26 @@ class Programs:
     def prepare(self, state: TrainState, rate: float) -> None:
         """Starts to compile for its own run, so that further runs can be built meanwhile."""
         run = self._run
-        if run.is_small and run.placement.platform == "cpu" and _can_share_step(run):
-            others = jax.device_put((run.model.frozen, _rate_and_seed(run, rate)))
-            if step_loop.suits(run, self.step_one, state, *others):
+        if (
+            run.program.is_small
+            and run.program.placement.platform == "cpu"
+            and _can_share_step(run.program)
+        ):
+            others = jax.device_put((run.program.model.frozen, _rate_and_seed(run.settings, rate)))
+            if step_loop.suits(run.program, run.data, self.step_one, state, *others):
                 self.loop.prepare(state, *others)
-                self._evaluation.prepare(state.params, state.statistics, run.node_weights(state))
+                self._evaluation.prepare(
+                    state.params, state.statistics, run.program.node_weights(state)
+                )
 
     def fits(self, count: int, state: TrainState, frozen: PyTree, own: Any) -> bool:
         """Returns whether the device can run `step_all` for `count` runs like the given one."""
         if (available := device_memory.limit()) is None:
             return True
-        each = state, self._run.abstract_batch(), own
+        each = state, self._run.program.abstract_batch(), own
         states, batches, owns = jax.eval_shape(_stack, [each] * max(count, self.width))
         available -= count * tree_bytes(state)  # The runs keep their initial states.
-        phases = set(self._run.phases[: self._run.settings.steps])
+        phases = set(self._run.program.phases[: self._run.settings.steps])
         steps = (self.step_all.lower(states, batches, frozen, owns, phase=t) for t in phases)
         return all(footprint.peak(footprint.buffers(x.compile())) <= available for x in steps)
 
@@ -201,7 +215,7 @@ class Programs:
         """
         if run is self._run:
             return self._evaluation
-        own = run.evaluation()
+        own = run.evaluator.create()
         if run.settings.recalibrate_batches or not _have_same_frozen([self._run, run]):
             return own
         shared = copy.copy(self._evaluation)
@@ -212,16 +226,17 @@ class Programs:
     @functools.cached_property
     def loop(self) -> step_loop.StepLoop:
         """Several steps of one run."""
-        return step_loop.StepLoop(self.step_one, self._run)
+        return step_loop.StepLoop(self.step_one, self._run.program)
 
-    def sends_like(self, run: Run) -> Run:
-        """Returns a run that sends the bytes of `run`, if possible one that has counted them."""
+    def traffic(self, run: Run) -> Traffic:
+        """Returns the traffic of `run`, if possible from a run that has counted it already."""
         # The seed decides which nodes are absent, and when a method gossips by chance.
-        return run if run.given_rounds or run.algorithm.pattern.branches else self._run
+        is_own = run.program.given_rounds or run.program.algorithm.pattern.branches
+        return (run if is_own else self._run).traffic
 
     @functools.cached_property
     def _evaluation(self) -> Evaluation:
-        return self._run.evaluation()
+        return self._run.evaluator.create()
 
 
 class BatchedRuns:
@@ -247,44 +262,48 @@ class BatchedRuns:
         runs = [context.run for context in contexts]
         self._states: Any = [context.state for context in contexts]
         self._count = len(runs)
-        self._phases = runs[0].phases
+        self._phases = runs[0].program.phases
         self._step_all: Callable[..., Any] | None = None
         self.loop: step_loop.StepLoop | None = None
         self._choose_step(runs, rates, programs)
         self._loaders = _loaders(contexts, self.loop)
-        self.next_count = step_loop.Pace(runs[0], self.loop).next_count
+        self.next_count = step_loop.Pace(runs[0].settings, self.loop).next_count
 
     def _choose_step(
         self, runs: Sequence[Run], rates: Sequence[float], programs: Programs | None
     ) -> None:
         states = self._states
-        if programs is None or not all(map(_can_share_step, runs)):
-            steps = [run.train_step() for run in runs]
+        if programs is None or not all(_can_share_step(run.program) for run in runs):
+            steps = [run.program.train_step() for run in runs]
             self._steps: list[Callable[..., Any]] = list(steps)
             self._others: list[tuple[Any, ...]] = [(step.placed_frozen,) for step in steps]
             lifted = steps[0].lifted
-            if len(runs) == 1 and step_loop.suits(runs[0], lifted, states[0], *self._others[0]):
-                self.loop = step_loop.StepLoop(lifted, runs[0])
+            if len(runs) == 1 and step_loop.suits(
+                runs[0].program, runs[0].data, lifted, states[0], *self._others[0]
+            ):
+                self.loop = step_loop.StepLoop(lifted, runs[0].program)
             return
         first = runs[0]
         is_shared = _have_same_frozen(runs)
-        frozen = [jax.device_put(x.model.frozen) for x in (runs[:1] if is_shared else runs)]
-        own = [_rate_and_seed(run, rate) for run, rate in zip(runs, rates, strict=True)]
-        batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), first.abstract_batch())
+        frozen = [jax.device_put(x.program.model.frozen) for x in (runs[:1] if is_shared else runs)]
+        own = [_rate_and_seed(run.settings, rate) for run, rate in zip(runs, rates, strict=True)]
+        batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), first.program.abstract_batch())
         one = programs.step_one
         self._others = list(zip(itertools.cycle(frozen), jax.device_put(own)))
         is_alone = max(len(runs), programs.width) == 1
-        if (is_alone or first.placement.platform == "cpu") and all(
-            step_loop.suits(run, one, states[0], *self._others[0]) for run in runs
+        if (is_alone or first.program.placement.platform == "cpu") and all(
+            step_loop.suits(run.program, run.data, one, states[0], *self._others[0]) for run in runs
         ):
             self.loop = programs.loop
         if (
             is_shared
             and not (is_alone or self.loop)
-            and all(run.batch_shapes == 1 for run in runs)
+            and all(run.program.batch_shapes == 1 for run in runs)
             # Other generators draw different numbers under `vmap`.
             and jax.random.key_impl(jax.random.key(0)) == "threefry2x32"
-            and one.is_one_program(states[0], batch, frozen[0], own[0], phase=first.phases[0])
+            and one.is_one_program(
+                states[0], batch, frozen[0], own[0], phase=first.program.phases[0]
+            )
             and programs.fits(len(runs), states[0], frozen[0], own[0])
         ):
             self._width = programs.width = max(len(runs), programs.width)
@@ -348,7 +367,7 @@ def _loaders(
         run = context.run
         key = id(run.task.train), run.settings.seed, run.settings.skip_batches, context.position
         if key not in shared:
-            loader = step_loop.loader(run, int(context.state.step), loop, context.position)
+            loader = step_loop.loader(run.data, int(context.state.step), loop, context.position)
             shared[key] = functools.lru_cache(1)(loader)
         loaders.append(shared[key])
     return loaders

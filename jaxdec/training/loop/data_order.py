@@ -20,7 +20,7 @@ from jaxdec.data import partition, ranges, sources
 from jaxdec.data.parallel_text.translation import PairsDataset
 from jaxdec.data.ranges import Ranges
 from jaxdec.data.streams import StreamEndedError
-from jaxdec.training.run import Run
+from jaxdec.training.run_data import RunData
 
 
 class Position(NamedTuple):
@@ -71,20 +71,20 @@ class DataOrder:
     """The batches of this process's nodes.
 
     Args:
-      run: The run.
+      run_data: The run's data.
       start: The step at which it starts.
       saved: Its position at that step, if it starts from a checkpoint.
     """
 
-    def __init__(self, run: Run, start: int = 0, saved: Position | None = None):
-        self._run = run
+    def __init__(self, run_data: RunData, start: int = 0, saved: Position | None = None):
+        self._run_data = run_data
         self._start = start
-        sizes: Any = {"nodes": run.settings.nodes, "batch_size": run.settings.batch_size}
-        saved = (saved or Position(**sizes)).skipping(run.settings.skip_batches, start)
-        if run.has_random_access:
-            saved = _for_nodes(run, _in_rows(run, start, saved))
+        sizes: Any = {"nodes": run_data.settings.nodes, "batch_size": run_data.settings.batch_size}
+        saved = (saved or Position(**sizes)).skipping(run_data.settings.skip_batches, start)
+        if run_data.has_random_access:
+            saved = _for_nodes(run_data, _in_rows(run_data, start, saved))
         else:
-            saved = _in_whole_batches(run, start, saved)
+            saved = _in_whole_batches(run_data, start, saved)
         self._first = saved._replace(**sizes)
 
     def position(self, step: int) -> Position:
@@ -100,10 +100,10 @@ class DataOrder:
 
     def batches(self) -> Iterator[data.Batch]:
         """Yields the batches of the remaining steps."""
-        step, steps = self._start, self._run.settings.steps
+        step, steps = self._start, self._run_data.settings.steps
         try:
             for span in self._spans(step, steps):
-                drawn = sources.drawn(self._batches, span.start, self._run.budget)
+                drawn = sources.drawn(self._batches, span.start, self._run_data.budget)
                 for batch in itertools.islice(drawn, len(span)):
                     yield batch
                     step += 1
@@ -127,7 +127,7 @@ class DataOrder:
 
     @functools.cached_property
     def _rows_before(self) -> Callable[[int], tuple[int, ...]]:
-        return _row_counter(self._run, self._first)
+        return _row_counter(self._run_data, self._first)
 
     @functools.cached_property
     def _offsets(self) -> np.ndarray:
@@ -136,29 +136,31 @@ class DataOrder:
 
     @functools.cached_property
     def _batches(self) -> Any:
-        run, first = self._run, self._first
-        batches = run.node_batches(run.source_nodes, self.index(run.settings.steps - 1) + 1)
+        run_data, first = self._run_data, self._first
+        batches = run_data.node_batches(
+            run_data.source_nodes, self.index(run_data.settings.steps - 1) + 1
+        )
         if not (first.rows and (first.streams or any(self._offsets) or any(first.left_out))):
             return batches
-        if run.dataset.train is None:
+        if run_data.dataset.train is None:
             left_out = ranges.scaled(first.left_out[0], 1, over=first.nodes)
             batches.shift(int(self._offsets[0]) // first.nodes, left_out)
         else:
-            parts = _iid_parts(run, first.streams) if first.streams else run.parts
+            parts = _iid_parts(run_data, first.streams) if first.streams else run_data.parts
             batches.deal(parts, self._start + first.skipped, first.rows, first.left_out)
         return batches
 
 
-def _in_rows(run: Run, step: int, saved: Position) -> Position:
+def _in_rows(run_data: RunData, step: int, saved: Position) -> Position:
     """Counts the rows of a position. If the run has other batches, its gaps become rows too."""
-    counter = functools.cache(functools.partial(_row_counter, run, saved))
+    counter = functools.cache(functools.partial(_row_counter, run_data, saved))
     index = step + saved.skipped
-    if len(saved.rows) != run.batch_shapes:
+    if len(saved.rows) != len(run_data.batch_shapes):
         saved = saved._replace(rows=counter()(index), left_out=())
-    left_out = saved.left_out or ((),) * run.batch_shapes
-    is_same = saved.batch_size == run.settings.batch_size
-    if isinstance(run.dataset, PairsDataset) or run.dataset.train is None:
-        is_same &= saved.nodes == run.settings.nodes
+    left_out = saved.left_out or ((),) * len(run_data.batch_shapes)
+    is_same = saved.batch_size == run_data.settings.batch_size
+    if isinstance(run_data.dataset, PairsDataset) or run_data.dataset.train is None:
+        is_same &= saved.nodes == run_data.settings.nodes
     if is_same or not saved.gaps:
         return saved._replace(left_out=left_out)
     rows_before = counter()
@@ -168,11 +170,11 @@ def _in_rows(run: Run, step: int, saved: Position) -> Position:
     return saved._replace(gaps=(), left_out=tuple(map(ranges.add, left_out, by_shape)))
 
 
-def _for_nodes(run: Run, saved: Position) -> Position:
+def _for_nodes(run_data: RunData, saved: Position) -> Position:
     """Keeps the streams of shared IID data. With other data, each node stays in its own stream."""
-    train, nodes = run.dataset.train, run.settings.nodes
+    train, nodes = run_data.dataset.train, run_data.settings.nodes
     streams = saved.streams or saved.nodes
-    if run.has_shared_iid_data and streams <= len(train or ()):
+    if run_data.has_shared_iid_data and streams <= len(train or ()):
         return saved._replace(streams=None if streams == nodes else streams)
     # A node's own data stay the same after a resize, whereas a partition is made again.
     shares = saved.nodes if train is None else nodes
@@ -183,26 +185,32 @@ def _for_nodes(run: Run, saved: Position) -> Position:
     )
 
 
-def _in_whole_batches(run: Run, step: int, saved: Position) -> Position:
+def _in_whole_batches(run_data: RunData, step: int, saved: Position) -> Position:
     """Converts a position for an iterator. It skips each batch with a used or skipped row."""
-    old, new = saved.batch_size, run.settings.batch_size
-    if saved.nodes != run.settings.nodes and not run.draws_in_order:
+    old, new = saved.batch_size, run_data.settings.batch_size
+    if saved.nodes != run_data.settings.nodes and not run_data.draws_in_order:
         old = new  # The nodes' own iterators may have kept their batches.
     index = math.ceil((step + saved.skipped) * old / new)
     gaps = ranges.add((), [(max(a, index), b) for a, b in ranges.scaled(saved.gaps, old, new)])
     return saved._replace(rows=(), streams=None, skipped=index - step, gaps=gaps, left_out=())
 
 
-def _row_counter(run: Run, sizes: Position) -> Callable[[int], tuple[int, ...]]:
+def _row_counter(run_data: RunData, sizes: Position) -> Callable[[int], tuple[int, ...]]:
     """Returns a function from a number of batches with these sizes to their rows, by shape."""
-    if not isinstance(run.dataset, PairsDataset):
+    if not isinstance(run_data.dataset, PairsDataset):
         return lambda batches: (batches * sizes.batch_size,)
-    settings = dataclasses.replace(run.settings, node_batch_size=sizes.batch_size // sizes.nodes)
-    parts = run.parts if sizes.nodes == settings.nodes else _iid_parts(run, sizes.nodes)
-    return settings.batches(run.dataset, parts).rows_before
+    settings = dataclasses.replace(
+        run_data.settings, node_batch_size=sizes.batch_size // sizes.nodes
+    )
+    parts = run_data.parts if sizes.nodes == settings.nodes else _iid_parts(run_data, sizes.nodes)
+    return settings.batches(run_data.dataset, parts).rows_before
 
 
-def _iid_parts(run: Run, streams: int) -> list[np.ndarray]:
-    assert run.dataset.train is not None
-    split = partition.reshuffled if run.config.data.partition == "reshuffled" else partition.iid
-    return split(np.zeros(len(run.dataset.train), int), streams, run.settings.seed)
+def _iid_parts(run_data: RunData, streams: int) -> list[np.ndarray]:
+    assert run_data.dataset.train is not None
+    split = (
+        partition.reshuffled
+        if run_data.settings.config.data.partition == "reshuffled"
+        else partition.iid
+    )
+    return split(np.zeros(len(run_data.dataset.train), int), streams, run_data.settings.seed)

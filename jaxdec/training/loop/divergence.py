@@ -12,8 +12,8 @@ from jaxdec.errors import TrainingDivergedError, print_warning
 from jaxdec.gossip import feedback
 from jaxdec.training.checkpointing.array_names import named_leaves
 from jaxdec.training.identity import probes
+from jaxdec.training.program import Program
 from jaxdec.training.reporting.metrics import MUST_BE_FINITE, failed_nodes, not_finite
-from jaxdec.training.run import Run
 
 MAX_IN_A_ROW = 10  # A run ends when this many consecutive steps of one node have failed.
 
@@ -37,18 +37,18 @@ class Failures:
     never do. The methods raise `TrainingDivergedError` if the run cannot continue.
 
     Args:
-      run: The run.
+      program: The run's program.
       allowed: The result of `non_finite` for the state from which it starts.
       bad_columns: Returns the columns of a step's batch that are not finite, as far as is known.
     """
 
     def __init__(
         self,
-        run: Run,
+        program: Program,
         allowed: NonFinite,
         bad_columns: Callable[[int], Sequence[str]] = lambda step: (),
     ):
-        self._run = run
+        self._program = program
         self._allowed = allowed
         self._bad_columns = bad_columns
         self._in_a_row: dict[str, list[_Failure]] = {}
@@ -84,7 +84,7 @@ class Failures:
     def check_state(self, state: Any, step: int) -> None:
         """Checks the state after `step` steps. All processes must call this."""
         damage = self.damage(state)
-        if self._run.processes.any(bool(damage)):
+        if self._program.processes.any(bool(damage)):
             damage = damage or "the state of another process"
         self.conclude(damage, step)
 
@@ -99,7 +99,7 @@ class Failures:
         """Ends the run if any process has found `damage`, or else warns of the failed steps."""
         if damage:
             raise self._error(f"{damage} is too large or not finite at step {step}")
-        for failure in self._pending if self._run.processes.is_first else ():
+        for failure in self._pending if self._program.processes.is_first else ():
             print_warning(f"{failure.description}; the run continues, because its state is finite")
         self._pending.clear()
 
@@ -107,7 +107,7 @@ class Failures:
         more = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
         failure = _Failure(f"the {what} of {failed[0]}{more} is not finite at {when}", step)
         self._pending.append(failure)
-        if "optimizer" not in probes.optimizers(self._run):
+        if "optimizer" not in probes.optimizers(self._program):
             raise self._error()
         for whose in failed:
             self._in_a_row.setdefault(whose, []).append(failure)
@@ -119,7 +119,7 @@ class Failures:
     def _error(self, *findings: str) -> TrainingDivergedError:
         """Blames the first of the longest series of failures that goes on, or else the latest."""
         remedy = "check the data for missing values, or lower the learning rate"
-        if self._run.objective.scales_loss:
+        if self._program.objective.scales_loss:
             remedy += ", or use float32 instead of float16, whose largest number is 65504"
         if failures := max(self._in_a_row.values(), key=len, default=[]) or self._pending[-1:]:
             description, step = failures[0]

@@ -46,7 +46,9 @@ class FirstHostStore(Store):
         pass
 
     def _with_frozen(self, folder: storage.Path) -> Run:
-        if hosts.any_process(frozen.needs_files(self.run, folder if self.is_owner else None)):
+        if hosts.any_process(
+            frozen.needs_files(self.run.program, folder if self.is_owner else None)
+        ):
             raise ConfigError(
                 f"the hosts do not share {folder}, which frozen parameters need, except for LoRA "
                 "on a published model; use a shared disk, a bucket (gs://...) or "

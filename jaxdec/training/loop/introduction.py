@@ -11,7 +11,7 @@ from jaxdec.training.configuration.factories import ALL_REDUCING
 from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.reporting import learning_rate
 from jaxdec.training.reporting.metrics import RunLog
-from jaxdec.training.run import Run
+from jaxdec.training.run_data import RunData
 from jaxdec.training.tasks import task
 
 
@@ -36,18 +36,18 @@ def tell(log: RunLog, settings: Settings, step: int) -> None:
     log.learning_rate = functools.partial(learning_rate.of_step, settings)
 
 
-def lines(run: Run) -> Iterator[str]:
+def lines(run_data: RunData) -> Iterator[str]:
     """Yields a line each on the task, the optimizer, the length, and any wire format."""
-    settings = run.settings
-    examples = 0 if run.dataset.train is None else len(run.dataset.train)
+    settings = run_data.settings
+    examples = 0 if run_data.dataset.train is None else len(run_data.dataset.train)
     size = f", {examples:,} training examples" * bool(examples)
-    scored = ", evaluated on validation data" * bool(run.config.data.validation_split)
-    yield f"task: {subject(run.config)}{size}{scored}"
+    scored = ", evaluated on validation data" * bool(run_data.settings.config.data.validation_split)
+    yield f"task: {subject(run_data.settings.config)}{size}{scored}"
     yield f"optimizer: {_optimizer(settings)}"
     batch = f"{settings.batch_size:,} examples ({settings.node_batch_size:,} per node)"
     per_epoch = examples / settings.batch_size / settings.participation
-    if isinstance(run.dataset, PairsDataset):
-        batches = run.node_batches(run.own_nodes[:1])
+    if isinstance(run_data.dataset, PairsDataset):
+        batches = run_data.node_batches(run_data.own_nodes[:1])
         per_epoch = batches.steps_per_epoch / settings.participation
         padded, real = settings.nodes * batches.padded_tokens, settings.nodes * batches.real_tokens
         batch = f"{padded:,.0f} tokens per language ({real:,.0f} without padding)"

@@ -31,11 +31,15 @@ from jaxdec.training.loop.run_context import (
 from jaxdec.training.loop.store import Store
 from jaxdec.training.optimizer import hierarchy, muon_run
 from jaxdec.training.processes import Processes
+from jaxdec.training.program import Program
 from jaxdec.training.reporting import wandb_board
 from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.metrics import RunLog, history_of, logged_by_callbacks, with_null
 from jaxdec.training.results import model_files
 from jaxdec.training.run import Run
+
+# Accuracy suffers if Adam's second moment averages over fewer labels than this.
+FEW = 2000
 
 
 def console_for(processes: Processes) -> Console:
@@ -85,22 +89,22 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
     placed += f" with {settings.nodes_per_device} per device" * (settings.nodes_per_device > 1)
     placed = placed if settings.traits.is_one_program else f"engine {settings.engine}"
     has_graph = settings.algorithm.gossips and not settings.traits.uses_hub
-    graph = f" on {run.topology.name}" if has_graph else ""
+    graph = f" on {run.program.topology.name}" if has_graph else ""
     name = "delayed " * settings.algorithm.delayed + settings.algorithm.name
     yield (
         f"{name}{graph}: {settings.nodes} nodes, {placed}, "
-        f"{sum(x.size for x in jax.tree.leaves(run.model.params)):,} parameters per node"
+        f"{sum(x.size for x in jax.tree.leaves(run.program.model.params)):,} parameters per node"
         + ("" if folder is None else f" → {folder}")
     )
-    yield from introduction.lines(run)
+    yield from introduction.lines(run.data)
     yield from filter(
-        None, (idle_devices.note(settings), _hierarchy_note(run), _scaling_note(settings))
+        None, (idle_devices.note(settings), _hierarchy_note(run.program), _scaling_note(settings))
     )
     if settings.chooses_push_sum:
         yield "the graph is only column-stochastic, so the optimizer runs under push_sum"
     _, obstacle = stable_graphs.for_elastic_run(run.config, factories.topology_fields(run.config))
     if obstacle and has_graph:
-        yield f"elastic: {run.topology.name} replaces the config's graph ({obstacle})"
+        yield f"elastic: {run.program.topology.name} replaces the config's graph ({obstacle})"
     for first, end in settings.skip_batches:
         yield f"data: the batches between steps {first} and {end} are skipped"
     if sync := settings.sync:
@@ -110,21 +114,45 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
             f"delay={sync.delay}, fragments={sync.fragments}"
             + "".join(f", {name}={value}" for name, value in chosen.items())
         )
-    yield from muon_run.describe(run.algorithm, run.model.params)
-    if origin := run.origin:
+    yield from muon_run.describe(run.program.algorithm, run.program.model.params)
+    if origin := run.program.origin:
         adapters = f"LoRA of rank {origin.lora_rank}" if origin.lora_rank else "no LoRA"
         dtypes = origin.dtype + (f" with {origin.quantize} weights" if origin.quantize else "")
         yield f"pretrained: {origin.name} at {origin.revision[:8]}, {adapters}, {dtypes}"
-    if report := getattr(run.dataset.train, "report", None):
+    if report := getattr(run.data.dataset.train, "report", None):
         yield f"data: {report}"
-    if advice := tuning_checks.repetition(run):
+    if advice := tuning_checks.repetition(run.data):
         yield advice
     if isinstance(run.task.model, Gpt):
-        batch = run.abstract_batch()
+        batch = run.program.abstract_batch()
         is_packed = isinstance(batch, dict) and "segments" in batch
         yield "attention: XLA (packed rows)" if is_packed else run.task.model.describe_attention()
-    if hint := run.hint:
+    if hint := _second_moment_note(run.program):
         yield hint
+
+
+def _second_moment_note(program: Program) -> str | None:
+    """Returns a note that Adam's second-moment estimate may be too noisy, or None.
+
+    Each node averages squared gradients over about 1 / (1 − β₂) of its own batches. The note
+    is given if those batches together hold fewer than `FEW` prediction targets, such as one
+    class label per image or one token per text position.
+    """
+    if program.settings.scaled is not None:
+        return None
+    b2, nodes = program.settings.algorithm.options.get("b2"), program.settings.nodes
+    if program.settings.algorithm.name != "decentralized_adamw" or b2 is None or nodes == 1:
+        return None
+    batch = program.abstract_batch()
+    labels = jax.tree.leaves(batch.get("labels")) if isinstance(batch, dict) else []
+    remembered = sum(x.size for x in labels) / nodes / (1 - b2)
+    if not 0 < remembered < FEW:
+        return None
+    return (
+        f"with config.algorithm.b2={b2}, Adam's second moment averages over only "
+        f"{remembered:,.0f} labels per node; to match all-reduce, set it to "
+        f"{1 - (1 - b2) / nodes:.6g}"
+    )
 
 
 def _scaling_note(settings: Settings) -> str | None:
@@ -140,17 +168,17 @@ def _scaling_note(settings: Settings) -> str | None:
     )
 
 
-def _hierarchy_note(run: Run) -> str | None:
+def _hierarchy_note(program: Program) -> str | None:
     """Says whether a mesh whose graph has groups uses hierarchical gossip, or why it does not."""
-    settings = run.settings
-    if run.gossip.local_axis is not None:
+    settings = program.settings
+    if program.gossip.local_axis is not None:
         return (
             f"hierarchical gossip: groups of {settings.mesh.local} nodes on a host average first, "
             "and send one model"
         )
-    if settings.lift != "mesh" or not settings.algorithm.gossips or run.topology.local == 1:
+    if settings.lift != "mesh" or not settings.algorithm.gossips or program.topology.local == 1:
         return None
-    obstacle = hierarchy.obstacle(run.algorithm, run.objective)
+    obstacle = hierarchy.obstacle(program.algorithm, program.objective)
     reason = obstacle or "the hosts, which hold no two nodes of a group"
     return f"each node sends its own model, because of {reason}"
 
@@ -168,15 +196,15 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
         if store.source is not None and position is not None:
             _warn_if_position_is_lost(settings, position)
     # Steps before a restore or a resize may have sent more or fewer bytes than this run's.
-    offset = 0 if sent is None else round(sent - run.bytes_until(start))
+    offset = 0 if sent is None else round(sent - run.traffic.bytes_until(start))
     if isinstance(checkpoints, Checkpoints):
-        order = DataOrder(run, start, position)
+        order = DataOrder(run.data, start, position)
         checkpoints.describe = lambda step: {
-            "bytes_sent": run.bytes_until(step) + offset,
-            "paths": model_files.ambiguous_paths(run.model),
+            "bytes_sent": run.traffic.bytes_until(step) + offset,
+            "paths": model_files.ambiguous_paths(run.program.model),
             "data": order.position(step)._asdict() if settings.traits.is_synchronous else None,
-            "pushes": run.pushes,
-            **_shares(run),
+            "pushes": run.program.pushes,
+            **_shares(run.program),
         }
     to_wandb: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
     if settings.wandb is not None and folder is not None and is_first:
@@ -185,9 +213,9 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
     writes = store.is_owner if settings.traits.is_synchronous else is_first
     with (
         to_wandb as board,
-        stop_requests(run, checkpoints) as terminated,
+        stop_requests(run.data, checkpoints) as terminated,
         checkpoints,
-        Trace(folder, start + run.first_steps, settings.profile_steps) as trace,
+        Trace(folder, start + run.program.first_steps, settings.profile_steps) as trace,
         RunLog(folder, settings.steps, console, start, board, quiet=not writes) as log,
         no_gc_of_existing_objects(),
     ):
@@ -197,7 +225,7 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
             log.history = store.agreed(log.history)
             store.rewind_best(folder, _rewind(log, start, settings))
         if callbacks:
-            runner = CallbackRunner(callbacks, run, folder, log, checkpoints.steps)
+            runner = CallbackRunner(callbacks, run.evaluator, folder, log, checkpoints.steps)
             if store.source is not None:
                 runner.inherit_best(store.source.folder, start, store.read_best)
             runner.rescore_best(store.read_best)
@@ -217,8 +245,8 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
         )
 
 
-def _shares(run: Run) -> dict[str, list[int]]:
-    return {} if run.shares is None else {"node_microbatches": list(run.shares.counts)}
+def _shares(program: Program) -> dict[str, list[int]]:
+    return {} if program.shares is None else {"node_microbatches": list(program.shares.counts)}
 
 
 def _rewind(log: RunLog, step: int, settings: Settings) -> int:
@@ -243,13 +271,13 @@ def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
         "lift": settings.lift,
         "steps": log.history[-1]["step"],  # A callback may have stopped the run early.
         "seed": settings.seed,
-        **_shares(run),
+        **_shares(run.program),
         **measured,
         "examples_per_second": measured["steps_per_second"] * settings.batch_size,
         **log.final_scores(),
-        "executables": run.executables,
+        "executables": run.program.executables,
         "processes": run.processes.count,
-        "device": run.placement.device.device_kind,
+        "device": run.program.placement.device.device_kind,
         "jax": jax.__version__,
     }
     for name, values in logged_by_callbacks(log.history).items():
@@ -262,7 +290,7 @@ def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
         with warn_on_failure("plotting"):  # Even the import fails if $MPLBACKEND is unknown.
             from jaxdec.training.reporting import plots
 
-            plots.save_run(folder / "plots", settings.graphs or run.topology, log.history)
+            plots.save_run(folder / "plots", settings.graphs or run.program.topology, log.history)
 
 
 def _warn_if_position_is_lost(settings: Settings, position: Position) -> None:

@@ -79,7 +79,7 @@ class Lockstep:
         run = reporters[0].session.run
         self._steps, self._placement, self._processes = (
             run.settings.steps,
-            run.placement,
+            run.program.placement,
             run.processes,
         )
         self._diverged: dict[int, TrainingDivergedError] = {}
@@ -160,7 +160,7 @@ class Lockstep:
                 reporter.start_evaluation(self.stepper.state(i))  # They then share the cores.
         for i, reporter in due.items():
             with self._may_end(i):
-                sent = reporter.sender.bytes_until(self.step)
+                sent = reporter.traffic.bytes_until(self.step)
                 reporter.save_and_evaluate(self.stepper.state(i), sent, stops)
 
     def rescue(self) -> None:

@@ -15,7 +15,6 @@ import jax
 from jax.experimental.compilation_cache import compilation_cache
 
 from jaxdec import storage
-from jaxdec.data import sources
 from jaxdec.distributed import hosts, script, signals
 from jaxdec.errors import PeerLostError, TrainingDivergedError, TrainingInterruptedError
 from jaxdec.storage import as_checkpoint_error
@@ -26,6 +25,7 @@ from jaxdec.training.reporting.callback_runner import CallbackRunner
 from jaxdec.training.reporting.metrics import RunLog
 from jaxdec.training.reporting.throughput import Throughput
 from jaxdec.training.run import Run
+from jaxdec.training.run_data import RunData
 from jaxdec.training.state import TrainState
 from jaxdec.xla import cache
 
@@ -72,7 +72,7 @@ class RunContext:
     @functools.cached_property
     def throughput(self) -> Throughput:
         """Computes the figures of the run's speed."""
-        return Throughput(self.run, self.log.note)
+        return Throughput(self.run.program, self.run.data, self.log.note)
 
 
 def keep_compiled() -> None:
@@ -231,7 +231,7 @@ class Sigterm:
 
 
 @contextlib.contextmanager
-def stop_requests(run: Run, checkpoints: Checkpoints | InMemory) -> Iterator[Termination]:
+def stop_requests(run_data: RunData, checkpoints: Checkpoints | InMemory) -> Iterator[Termination]:
     """Yields the event by which SIGTERM, or Ctrl-C in a run with a workdir, stops a training loop.
 
     All processes must leave the `with` block together.
@@ -239,10 +239,7 @@ def stop_requests(run: Run, checkpoints: Checkpoints | InMemory) -> Iterator[Ter
     Raises:
       TrainingInterruptedError: SIGTERM arrived, even if too late for the loop to notice it.
     """
-    is_saved, streams = checkpoints.is_durable, []
-    if isinstance(run.dataset, sources.UserData):
-        local = run.dataset.named_sources(run.own_nodes, run.settings.node_batch_size)
-        streams = [each for each in local.values() if isinstance(each, sources.Stream)]
+    is_saved, streams = checkpoints.is_durable, run_data.streams()
 
     def stop_if(is_asked: bool) -> None:
         if is_asked:
@@ -254,7 +251,7 @@ def stop_requests(run: Run, checkpoints: Checkpoints | InMemory) -> Iterator[Ter
             deferred_interrupt(terminated) if is_saved else contextlib.nullcontext(),
         ):
             yield terminated
-            stop_if(run.processes.any(terminated.is_set()))
+            stop_if(run_data.processes.any(terminated.is_set()))
         stop_if(terminated.is_set())
     except TrainingInterruptedError as error:
         if is_saved or error.is_on_hub:

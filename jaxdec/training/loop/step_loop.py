@@ -15,10 +15,12 @@ from jaxdec import data
 from jaxdec._arrays import tree_bytes
 from jaxdec.errors import ConfigError
 from jaxdec.training import device_memory
+from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.loop.data_order import DataOrder, Position
 from jaxdec.training.loop.reporter import intervals
 from jaxdec.training.loop.run_context import RunContext
-from jaxdec.training.run import Run
+from jaxdec.training.program import Program
+from jaxdec.training.run_data import RunData
 from jaxdec.training.state import TrainState
 from jaxdec.xla import footprint
 from jaxdec.xla.dispatch import Lifted
@@ -35,46 +37,49 @@ Metrics = dict[str, jax.Array]
 Loader = Callable[[int, int], data.Batch]
 
 
-def suits(run: Run, step: Lifted, state: TrainState, *others: Any) -> bool:
-    """Returns whether a run is small, is simulated under `jax.vmap`, and takes batches from arrays.
+def suits(
+    program: Program, run_data: RunData, step: Lifted, state: TrainState, *others: Any
+) -> bool:
+    """Returns whether a run is small, is simulated under `jax.vmap`, and reads arrays.
 
     The answer stays the same when the run is resumed, so that it continues with the same bits.
 
     Args:
-      run: The run.
+      program: The run's program.
+      run_data: Its data.
       step: Its step, `(state, batch, *others, phase=) -> (state, metrics)`.
       state: Its state.
       *others: The further arguments of the step.
     """
-    if not isinstance(step, Simulated) or run.given_rounds or jax.process_count() > 1:
+    if not isinstance(step, Simulated) or program.given_rounds or jax.process_count() > 1:
         return False
-    if run.shares or not (run.is_small and run.reads_table):
+    if program.shares or not (program.is_small and run_data.reads_table):
         return False
-    if tree_bytes(run.abstract_batch()) > MAX_BATCH_BYTES:
+    if tree_bytes(program.abstract_batch()) > MAX_BATCH_BYTES:
         return False
-    batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), run.abstract_batch())
-    return step.is_one_program(state, batch, *others, phase=run.phases[0])
+    batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), program.abstract_batch())
+    return step.is_one_program(state, batch, *others, phase=program.phases[0])
 
 
-def check_memory(run: Run) -> "StepLoop | None":
+def check_memory(program: Program, run_data: RunData) -> "StepLoop | None":
     """Compiles what will train a run, and returns its loop if it has one.
 
     Raises:
       ConfigError: A program does not fit on the device.
     """
-    step, state = run.train_step(), run.abstract_state()
+    step, state = program.train_step(), program.abstract_state()
     others = step.abstract_others()
-    if not suits(run, step.lifted, state, *others):
-        size = device_memory.of_steps(run, run.phases[: run.settings.steps])
-        device_memory.check(run, size=size)
+    if not suits(program, run_data, step.lifted, state, *others):
+        size = device_memory.of_steps(program, program.phases[: program.settings.steps])
+        device_memory.check(program, size=size)
         return None
-    loop = StepLoop(step.lifted, run)
-    device_memory.check(run, size=loop.peak_memory(state, *others))
+    loop = StepLoop(step.lifted, program)
+    device_memory.check(program, size=loop.peak_memory(state, *others))
     return loop
 
 
 def loader(
-    run: Run, start: int, loop: "StepLoop | None", position: Position | None = None
+    run_data: RunData, start: int, loop: "StepLoop | None", position: Position | None = None
 ) -> Loader:
     """Returns a function that loads the batches of a call, given its first step and their number.
 
@@ -82,7 +87,7 @@ def loader(
     With a loop, it keeps the latest batches, so that they can be asked for ahead of time.
     `position` says how much of the data the steps before `start` have used.
     """
-    order = DataOrder(run, start, position)
+    order = DataOrder(run_data, start, position)
     if loop:
         return functools.lru_cache(1)(order.of_steps)
     batches = order.batches()
@@ -96,24 +101,24 @@ class StepLoop:
 
     Args:
       step: The step of all nodes, `(state, batch, *others, phase=) -> (state, metrics)`.
-      run: The run.
+      program: The run's program.
 
     Attributes:
       capacity: The most steps in one call.
     """
 
-    def __init__(self, step: Callable[..., tuple[TrainState, Metrics]], run: Run):
-        settings = run.settings
-        fitting = CALL_BYTES // max(1, tree_bytes(run.abstract_batch()))
+    def __init__(self, step: Callable[..., tuple[TrainState, Metrics]], program: Program):
+        settings = program.settings
+        fitting = CALL_BYTES // max(1, tree_bytes(program.abstract_batch()))
         # XLA would compile a different body for a loop of one step.
         self.capacity = max(2, min(fitting, *intervals(settings)))
         self._nodes = settings.nodes
-        self._batch = run.abstract_batch()
-        distinct, branches = np.unique(run.phases, return_inverse=True)
+        self._batch = program.abstract_batch()
+        distinct, branches = np.unique(program.phases, return_inverse=True)
         steps = [functools.partial(step, phase=phase) for phase in distinct.tolist()]
-        if len(steps) > 1 and settings.sync is None and not run.algorithm.has_method:
+        if len(steps) > 1 and settings.sync is None and not program.algorithm.has_method:
             # Only gossip depends on the phase, so the rest of the step is compiled once.
-            steps = [functools.partial(step, phase=run.phases)]
+            steps = [functools.partial(step, phase=program.phases)]
             branches = np.zeros(1, int)
 
         def train_steps(
@@ -133,7 +138,7 @@ class StepLoop:
             metrics = jax.tree.map(lambda x: jnp.zeros((self.capacity, *x.shape), x.dtype), shapes)
             return lax.fori_loop(0, count, body, (state, metrics))
 
-        placement = run.placement
+        placement = program.placement
         self._train_steps = SmallProgram(
             train_steps, placement.platform, placement.compiler_options
         )
@@ -192,12 +197,15 @@ class Pace:
     """
 
     def __init__(
-        self, run: Run, loop: StepLoop | None, clock: Callable[[], float] = time.perf_counter
+        self,
+        settings: Settings,
+        loop: StepLoop | None,
+        clock: Callable[[], float] = time.perf_counter,
     ):
-        self._steps = run.settings.steps
-        self._intervals = intervals(run.settings)
+        self._steps = settings.steps
+        self._intervals = intervals(settings)
         # A profile shows calls, not the steps within them.
-        self._capacity = loop.capacity if loop and not run.settings.profile_steps else 1
+        self._capacity = loop.capacity if loop and not settings.profile_steps else 1
         self._clock = clock
         self._began = clock()
         self._finished = 0  # The steps before the latest call, which may still be running.
@@ -219,21 +227,23 @@ class SingleRun:
 
     def __init__(self, context: RunContext, loop: StepLoop | None = None):
         run, state = context.run, context.state
-        self._run, self._step = run, run.train_step()
-        if loop is None and suits(run, self._step.lifted, state, self._step.placed_frozen):
-            loop = StepLoop(self._step.lifted, run)
+        self._run, self._step = run, run.program.train_step()
+        if loop is None and suits(
+            run.program, run.data, self._step.lifted, state, self._step.placed_frozen
+        ):
+            loop = StepLoop(self._step.lifted, run.program)
             loop.prepare(state, self._step.placed_frozen)
         self.loop = loop
         self._state: Any = self._step.pack(state)
-        self._load = loader(run, int(state.step), loop, context.position)
-        self.next_count = Pace(run, loop).next_count
+        self._load = loader(run.data, int(state.step), loop, context.position)
+        self.next_count = Pace(run.settings, loop).next_count
 
     @property
     def note(self) -> str | None:
         return self._step.note
 
     def phase(self, step: int) -> int:
-        return 0 if self.loop else self._run.phases[step % len(self._run.phases)]
+        return 0 if self.loop else self._run.program.phases[step % len(self._run.program.phases)]
 
     def load(self, run: int, step: int, count: int) -> data.Batch:
         return self._load(step, count)
@@ -244,7 +254,7 @@ class SingleRun:
                 self._load(step, count)
 
     def put(self, batches: data.Batch) -> data.Batch:
-        return batches if self.loop else self._run.put_batch(batches)
+        return batches if self.loop else self._run.program.put_batch(batches)
 
     def __call__(self, batches: Mapping[int, data.Batch], step: int) -> Metrics:
         if self.loop:

@@ -13,7 +13,9 @@ from jaxdec.models import pretrained
 from jaxdec.models.adapters.base import by_name
 from jaxdec.training.evaluation.evaluate import Evaluation
 from jaxdec.training.loop.run_context import RunContext
+from jaxdec.training.program import Program
 from jaxdec.training.run import Run
+from jaxdec.training.run_data import RunData
 
 # An embedding is untrained if it is this near to another or to zero, in units of a typical
 # embedding's distance from the mean. SmolLM2-135M has 0.02 and 0.03 for its two chat tokens, and
@@ -30,19 +32,19 @@ def untrained_tokens(run: Run) -> list[str]:
     Raises:
       ConfigError: The model has no embedding at all for a token.
     """
-    rows = packing.rows_of(run.dataset.train)
-    if rows is None or run.origin is None:
+    rows = packing.rows_of(run.data.dataset.train)
+    if rows is None or run.program.origin is None:
         return []
     found: set[int] = set()
-    frozen = by_name(run.model.frozen)
+    frozen = by_name(run.program.model.frozen)
     model: Any = run.task.model
     columns = _used(rows)
     size = model.embed.num_embeddings
     if (last := max(ids.max() for ids in columns.values())) >= size:
         raise ConfigError(
-            f"the data has the token {rows.added_tokens.get(last, last)}, but {run.origin.name} "
-            f"has only {size} embeddings; remove the token, or add its row with "
-            "resize_token_embeddings in transformers"
+            f"the data has the token {rows.added_tokens.get(last, last)}, but "
+            f"{run.program.origin.name} has only {size} embeddings; remove the token, or add its "
+            "row with resize_token_embeddings in transformers"
         )
     tables = (
         {"embed": [*columns]} if model.head is None else {"embed": ["inputs"], "head": ["labels"]}
@@ -53,7 +55,7 @@ def untrained_tokens(run: Run) -> list[str]:
         if name in frozen and len(ids):
             table: Any = frozen[name]
             if isinstance(table, jax.Array) and not table.is_fully_addressable:
-                table = by_name(nnx.state(pretrained.reopen(run.origin)))[name]
+                table = by_name(nnx.state(pretrained.reopen(run.program.origin)))[name]
             found.update(_untrained(np.asarray(table), ids.astype(int)))
     return [rows.added_tokens[i] for i in sorted(found)]
 
@@ -89,13 +91,13 @@ def _untrained(table: np.ndarray, ids: np.ndarray) -> Iterator[int]:
     yield from ids[nearest < limit].tolist()
 
 
-def refuse_untrained(tokens: list[str], run: Run, *, has_begun: bool) -> None:
+def refuse_untrained(tokens: list[str], program: Program, *, has_begun: bool) -> None:
     """Raises a `ConfigError` about `untrained_tokens`, or only warns if the run has begun."""
-    assert run.origin is not None
+    assert program.origin is not None
     listed = first_few(tokens, _SHOWN)
     message = (
         f"the data or its chat template has {listed}, whose embeddings are untrained in "
-        f"{run.origin.name}, and LoRA does not train them; start from a model that knows these "
+        f"{program.origin.name}, and LoRA does not train them; start from a model that knows these "
         "tokens, such as the instruction-tuned version, or train all parameters with "
         "model.lora_rank=0"
     )
@@ -110,17 +112,17 @@ def print_first_loss(session: RunContext, evaluation: Evaluation) -> None:
     It is not recorded, so callbacks and a resumed run never take it for an evaluation.
     """
     run, state = session.run, session.state
-    if run.origin is None or int(state.step) > 0:
+    if run.program.origin is None or int(state.step) > 0:
         return
-    scores = evaluation(state.params, state.statistics, 0, run.node_weights(state))
+    scores = evaluation(state.params, state.statistics, 0, run.program.node_weights(state))
     losses = {name.removeprefix("eval/"): x for name, x in scores.items() if name.endswith("/loss")}
     if shown := "  ".join(f"test {name} {x:.4g}" for name, x in losses.items()):
         session.log.note(f"before the first step: {shown}")
 
 
-def repetition(run: Run) -> str | None:
+def repetition(run_data: RunData) -> str | None:
     """Returns advice if the run would pass over its packed rows so often that it memorizes them."""
-    settings, train = run.settings, run.dataset.train
+    settings, train = run_data.settings, run_data.dataset.train
     if train is None or packing.rows_of(train) is None:
         return None
     if (passes := settings.steps * settings.batch_size / len(train)) <= MANY_PASSES:

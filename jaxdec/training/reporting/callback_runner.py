@@ -14,6 +14,7 @@ from jaxdec.errors import PeerLostError, warn
 from jaxdec.models.sharding import shard_locally
 from jaxdec.training.callbacks import Callback, KeepBest, NodeReader, Progress
 from jaxdec.training.checkpointing import array_names, best
+from jaxdec.training.evaluator import Evaluator
 from jaxdec.training.placement import to_host
 from jaxdec.training.reporting.metrics import (
     LOGGED,
@@ -23,7 +24,6 @@ from jaxdec.training.reporting.metrics import (
     history_of,
     read_records,
 )
-from jaxdec.training.run import Run
 
 
 class CallbackRunner:
@@ -39,12 +39,13 @@ class CallbackRunner:
     def __init__(
         self,
         callbacks: Sequence[Callback],
-        run: Run,
+        evaluator: Evaluator,
         folder: storage.Path | None,
         log: RunLog,
         checkpoint_steps: Callable[[], Sequence[int]] = tuple,
     ):
-        self._callbacks, self._run, self._folder, self._log = callbacks, run, folder, log
+        self._callbacks, self._folder, self._log = callbacks, folder, log
+        self._evaluator, self._program = evaluator, evaluator.program
         self._checkpoint_steps = checkpoint_steps
         self.best: best.Best | None = None
 
@@ -67,14 +68,20 @@ class CallbackRunner:
             By default, all processes of the run make it.
           nodes: Reads single nodes.
         """
-        is_alone = any_process is not None or self._run.processes.count == 1
-        run, any_process = self._run, any_process or self._run.processes.any
+        is_alone = any_process is not None or self._program.processes.count == 1
+        program, any_process = (
+            self._program,
+            any_process or self._program.processes.any,
+        )
         mean = functools.cache(lambda: jax.tree.map(to_host, mean_model()))
-        if run.processes.count > 1:
+        if program.processes.count > 1:
             mean()  # It takes collectives, and a callback may ask for it on only one process.
 
         def model() -> Any:
-            return run.model.bind(*shard_locally(mean(), run.model_shards), run.model.frozen)
+            return program.model.bind(
+                *shard_locally(mean(), program.model_shards),
+                program.model.frozen,
+            )
 
         records = self._log.history
         reserved = {"steps", OUTDATED, LOGGED}.union(*(x for x in records if LOGGED not in x))
@@ -101,11 +108,11 @@ class CallbackRunner:
         """Returns the numbers that any process has logged. For each name, the first one counts."""
         merged: dict[str, float] = {}
         differing = set()
-        for text in self._run.processes.gather(json.dumps(progress.logged)):
+        for text in self._program.processes.gather(json.dumps(progress.logged)):
             for name, x in json.loads(text).items():
                 if not np.isclose(merged.setdefault(name, x), x, atol=0, equal_nan=True):
                     differing.add(name)
-        merged = self._run.processes.on_first(lambda: merged, PeerLostError)
+        merged = self._program.processes.on_first(lambda: merged, PeerLostError)
         for name in sorted(differing):
             warn(
                 f"the processes passed different values of {name!r} to progress.log, and only the "
@@ -127,7 +134,7 @@ class CallbackRunner:
         watched = [each.metric for each in self._callbacks if isinstance(each, KeepBest)]
         if not watched or (kept := read(source, until)) is None:
             return
-        scores = self._run.evaluation()(*self._stacked(kept), kept.step)
+        scores = self._evaluator.create()(*self._stacked(kept), kept.step)
         if unknown := [metric for metric in watched if metric not in scores]:
             warn(
                 f"result.best starts anew at step {until}, because {unknown[0]!r} cannot be "
@@ -140,15 +147,19 @@ class CallbackRunner:
 
     def rescore_best(self, read: Callable[[storage.Path | None], best.Best | None]) -> None:
         """Evaluates the kept model again if its scores are outdated. See `inherit_best`."""
-        log, any_process = self._log, self._run.processes.any
+        log, any_process = self._log, self._program.processes.any
         if not any_process(self._outdated_until() >= 0):
             return
         kept = read(self._folder)
-        if kept is None or kept.step == self._run.settings.steps:  # The run evaluates that step.
+        if (
+            kept is None or kept.step == self._program.settings.steps
+        ):  # The run evaluates that step.
             return
         if any_process(not log.has_evaluation(kept.step)):
-            evaluation, stacked = self._run.evaluation(), self._stacked(kept)
-            if self._run.settings.recalibrate_batches:  # The scores are those of new statistics.
+            evaluation, stacked = self._evaluator.create(), self._stacked(kept)
+            if (
+                self._program.settings.recalibrate_batches
+            ):  # The scores are those of new statistics.
                 mean = jax.tree.map(to_host, evaluation.mean_model(*stacked))
                 self._keep(best.Best(kept.step, array_names.named_leaves(mean)))
             self._record(kept.step, evaluation(*stacked, kept.step), log.history)
@@ -157,12 +168,12 @@ class CallbackRunner:
         return max((each["step"] for each in self._log.history if OUTDATED in each), default=-1)
 
     def _stacked(self, kept: best.Best) -> tuple[PyTree, PyTree]:
-        run = self._run
+        program = self._program
         params, statistics = array_names.map_named(
-            kept.arrays.get, (run.model.params, run.model.statistics)
+            kept.arrays.get, (program.model.params, program.model.statistics)
         )
-        params = run.placement.spread(params, run.state_specs.params)
-        return params, run.placement.spread(statistics)
+        params = program.placement.spread(params, program.state_specs.params)
+        return params, program.placement.spread(statistics)
 
     def _record(self, step: int, scores: dict[str, Any], earlier: list[dict[str, Any]]) -> None:
         history = history_of(earlier)

@@ -7,16 +7,19 @@ from typing import Any
 import jax
 
 from jaxdec import storage
-from jaxdec.data import sources
 from jaxdec.training.checkpointing import workdir
+from jaxdec.training.program import Program
 from jaxdec.training.reporting.metrics import OUTDATED, read_records, with_null
 from jaxdec.training.run import Run
+from jaxdec.training.run_data import RunData
 
 
 def mark(run: Run, folder: storage.Path, *, has_other_task: bool) -> None:
     """Marks the log if the test data or loss have changed, or `fields` differ from config.json."""
     saved = workdir.read_config(folder, str(folder))
-    if has_other_task or any(saved[field] != run.config[field] for field in fields(run)):
+    if has_other_task or any(
+        saved[field] != run.config[field] for field in fields(run.program, run.data)
+    ):
         marked = outdated(read_records(folder))
         text = "".join(json.dumps(with_null(each)) + "\n" for each in marked)
         workdir.write_whole(folder / "metrics.jsonl", text)
@@ -27,12 +30,12 @@ def outdated(records: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [x | {OUTDATED: 1} if "consensus_distance" in x else x for x in records]
 
 
-def fields(run: Run) -> Iterator[str]:
+def fields(program: Program, run_data: RunData) -> Iterator[str]:
     """Yields the fields that a resume may change, and on which a model's scores depend."""
     yield "eval_examples"
-    if jax.tree.leaves(run.model.statistics):
+    if jax.tree.leaves(program.model.statistics):
         yield "recalibrate_batches"
-        if run.settings.recalibrate_batches:
+        if program.settings.recalibrate_batches:
             yield "nodes"
-    if isinstance(run.dataset, sources.UserData) and run.dataset.own_test_sets:
+    if run_data.dataset.own_test_sets:
         yield "nodes"

@@ -13,8 +13,9 @@ import numpy as np
 from jaxdec import data
 from jaxdec._typing import PyTree
 from jaxdec.training import packed_state, reading
+from jaxdec.training.program import Program
 from jaxdec.training.reporting.metrics import StepClock
-from jaxdec.training.run import Run
+from jaxdec.training.run_data import RunData
 from jaxdec.xla import flops
 
 # A run gets a warning once it has waited for data for more than this share of its recent time, and
@@ -46,14 +47,14 @@ class Tally(NamedTuple):
 class WorkCounter:
     """Returns the work in a run's batch on the host, which has a leading axis of nodes."""
 
-    def __init__(self, run: Run):
-        self._run = run
+    def __init__(self, program: Program):
+        self._program = program
         self._peak_seconds: dict[Hashable, float] = {}
 
     def __call__(self, batch: data.Batch) -> Tally:
         shapes = _shapes(batch)
         if shapes not in self._peak_seconds:
-            self._peak_seconds[shapes] = _peak_seconds(self._run, batch)
+            self._peak_seconds[shapes] = _peak_seconds(self._program, batch)
         nodes = len(jax.tree.leaves(batch)[0])
         return Tally(nodes, count_tokens(batch), nodes * self._peak_seconds[shapes])
 
@@ -68,11 +69,11 @@ class Throughput:
       note: Prints a warning.
     """
 
-    def __init__(self, run: Run, note: Callable[[str], None]):
-        self._run = run
+    def __init__(self, program: Program, run_data: RunData, note: Callable[[str], None]):
+        self._program, self._data = program, run_data
         self._note = note
         self._warns_of_data = True
-        self._warns_of_host = run.placement.platform != "cpu"
+        self._warns_of_host = program.placement.platform != "cpu"
         self._total = Tally()
         self._recent = Tally()
 
@@ -84,16 +85,16 @@ class Throughput:
         if self._warns_of_data and _exceeds(recent.waited, MAX_WAIT_SHARE, recent.seconds):
             self._note(
                 f"warning: training waits for data {recent.waited / recent.seconds:.0%} of the "
-                f"time; {reading.remedy(self._run.dataset.train)}"
+                f"time; {reading.remedy(self._data.dataset.train)}"
             )
             self._warns_of_data = False
         if self._warns_of_host and _exceeds(recent.host, MAX_HOST_SHARE, recent.seconds):
             self._note(
                 "warning: the host sets the pace, because the devices finish a step before it can "
-                f"start the next; {_remedy_for_host(self._run)}"
+                f"start the next; {_remedy_for_host(self._program)}"
             )
             self._warns_of_host = False
-        examples = steps_per_second * self._run.settings.batch_size
+        examples = steps_per_second * self._program.settings.batch_size
         found = self._figures(tally if tally.batches else self._total, steps_per_second)
         return {"examples_per_second": examples} | found
 
@@ -105,7 +106,7 @@ class Throughput:
     def _figures(self, tally: Tally, steps_per_second: float) -> dict[str, float]:
         if not tally.batches:
             return {}
-        rate = steps_per_second * self._run.settings.nodes / tally.batches
+        rate = steps_per_second * self._program.settings.nodes / tally.batches
         found = {}
         if tally.tokens:
             found["tokens_per_second"] = rate * tally.tokens
@@ -116,15 +117,15 @@ class Throughput:
     @property
     def _devices(self) -> int:
         """The number of devices that take the steps which the figures count."""
-        run = self._run
-        each = run.settings.mesh.devices_per_node
-        if run.settings.traits.uses_hub:  # A peer does not know the devices of the others.
+        settings, mesh = self._program.settings, self._program.placement.mesh
+        each = settings.mesh.devices_per_node
+        if settings.traits.uses_hub:  # A peer does not know the devices of the others.
             return each
-        if run.processes.node is not None:
-            return run.settings.nodes * each
-        if run.settings.traits.is_one_program:
-            return 1 if run.placement.mesh is None else run.placement.mesh.size
-        return min(run.settings.nodes, jax.local_device_count() // each) * each
+        if self._program.processes.node is not None:
+            return settings.nodes * each
+        if settings.traits.is_one_program:
+            return 1 if mesh is None else mesh.size
+        return min(settings.nodes, jax.local_device_count() // each) * each
 
 
 class BatchClock(StepClock):
@@ -223,13 +224,13 @@ def _exceeds(part: float, share: float, seconds: float) -> bool:
     return part > max(share * seconds, MIN_WAIT_SECONDS)
 
 
-def _remedy_for_host(run: Run) -> str:
+def _remedy_for_host(program: Program) -> str:
     """Names the changes that give the devices more work per call, or the host less."""
     remedies = ["use a larger batch_size or fewer devices"]
-    if run.placement.mesh is not None:
-        if run.placement.platform == "gpu" and len(run.placement.mesh.local_devices) > 1:
+    if program.placement.mesh is not None:
+        if program.placement.platform == "gpu" and len(program.placement.mesh.local_devices) > 1:
             remedies.append("start one process per GPU")
-        if packed_state.PASS in run.settings.disable_passes:
+        if packed_state.PASS in program.settings.disable_passes:
             remedies.append(f"remove {packed_state.PASS} from disable_passes")
     return ", or ".join(remedies)
 
@@ -264,25 +265,27 @@ def _is_ids(x: Any) -> bool:
     return isinstance(x, np.ndarray) and x.ndim == 3 and x.dtype.kind in "iu"
 
 
-def _peak_seconds(run: Run, batch: data.Batch) -> float:
+def _peak_seconds(program: Program, batch: data.Batch) -> float:
     """Returns how long one node's gradient would take at a device's peak, or 0 if it is unknown."""
     kind = jax.local_devices()[0].device_kind
     if flops.peak(kind, "float32") is None:
         return 0.0
-    return flops.peak_seconds(model_flops(run, batch), kind)
+    return flops.peak_seconds(model_flops(program, batch), kind)
 
 
-def model_flops(run: Run, batch: data.Batch) -> flops.Flops:
+def model_flops(program: Program, batch: data.Batch) -> flops.Flops:
     """Returns the FLOPs of one node's gradient, which are empty if they cannot be counted."""
-    accumulate = run.settings.accumulate
-    model = run.model
+    accumulate = program.settings.accumulate
+    model = program.model
 
     def microbatch(x: np.ndarray) -> jax.ShapeDtypeStruct:
         dtype = jax.dtypes.canonicalize_dtype(x.dtype)
         return jax.ShapeDtypeStruct((x.shape[1] // accumulate, *x.shape[2:]), dtype)
 
     others = model.statistics, model.frozen, jax.tree.map(microbatch, batch), jax.random.key(0)
-    forward = jax.make_jaxpr(lambda *args: run.objective(*args, train=True))(model.params, *others)
+    forward = jax.make_jaxpr(lambda *args: program.objective(*args, train=True))(
+        model.params, *others
+    )
     trained = len(jax.tree.leaves(model.params))
     is_trained = [i < trained for i in range(len(forward.in_avals))]
     try:

@@ -17,7 +17,9 @@ from jaxdec.training.checkpointing import array_names, transfer
 from jaxdec.training.checkpointing.first_host import Relayed
 from jaxdec.training.checkpointing.stored import StoredState
 from jaxdec.training.checkpointing.stored_arrays import mean_of
+from jaxdec.training.evaluator import Evaluator
 from jaxdec.training.placement import to_host
+from jaxdec.training.program import Program
 from jaxdec.training.results import model_files, optimizer_states
 from jaxdec.training.results.loading import stored_models
 from jaxdec.training.results.result import Result
@@ -67,9 +69,9 @@ def collect_result(
     if isinstance(saved, TrainState):
         stacked = saved.params, saved.statistics
         nodes, mean = gathered or _to_host(
-            (stacked, run.evaluation().mean_model(*stacked, run.node_weights(saved)))
+            (stacked, run.evaluator.create().mean_model(*stacked, run.program.node_weights(saved)))
         )
-        states = optimizer_states.from_memory(run, saved)
+        states = optimizer_states.from_memory(run.program, saved)
     else:
         assert folder is not None
         is_relayed = isinstance(saved, Relayed)
@@ -79,19 +81,21 @@ def collect_result(
         if isinstance(local, StoredState):
             if gathered is None:
                 local.verify(models_only=True)
-            arrays = stored_models(folder, local, run.model)
+            arrays = stored_models(folder, local, run.program.model)
             read = functools.partial(local.node, arrays)
-            states = optimizer_states.from_checkpoint(local, run)
+            states = optimizer_states.from_checkpoint(local, run.program)
         if gathered is None:
             assert saved is not None
-            mean = _to_host(_mean_model(run, saved, arrays))
-            gathered = _own_models(run, saved, read), mean
+            mean = _to_host(_mean_model(run.evaluator, saved, arrays))
+            gathered = _own_models(run.program, saved, read), mean
         nodes, mean = NodeModels(gathered[0], read), gathered[1]
-    pure, shards = run.model, run.model_shards
+    pure, shards = run.program.model, run.program.model_shards
     if shards > 1:
         pure = pure._replace(frozen=_to_host(pure.frozen))
     tokens, count = model_files.token_folder(run.config), run.settings.nodes
-    return Result(pure, nodes, mean, records, summary, shards, states, tokens, run.labels, count)
+    return Result(
+        pure, nodes, mean, records, summary, shards, states, tokens, run.data.labels, count
+    )
 
 
 def _on_another_disk(folder: storage.Path, is_relayed: bool, node: int) -> NoReturn:
@@ -107,14 +111,14 @@ def _on_another_disk(folder: storage.Path, is_relayed: bool, node: int) -> NoRet
 
 
 def _own_models(
-    run: Run, saved: StoredState | Relayed, read: Callable[[int], Model]
+    program: Program, saved: StoredState | Relayed, read: Callable[[int], Model]
 ) -> dict[int, Model]:
     """Returns the models of this process's nodes. If they are relayed, process 0 reads them."""
     count = saved.nodes
-    own = [i for i in run.placement.own if i < count]
+    own = [i for i in program.placement.own if i < count]
     if isinstance(saved, StoredState):
         return {i: read(i) for i in own}
-    wanted, like = run.processes.gather(json.dumps(own)), run.abstract_state()
+    wanted, like = program.processes.gather(json.dumps(own)), program.abstract_state()
     named = transfer.hand_out(
         lambda to: {str(i): array_names.named_leaves(read(i)) for i in json.loads(wanted[to])}
     )
@@ -122,17 +126,17 @@ def _own_models(
     return {int(i): array_names.map_named(arrays.get, model) for i, arrays in named.items()}
 
 
-def _mean_model(run: Run, saved: StoredState | Relayed, arrays: PyTree) -> Model:
+def _mean_model(evaluator: Evaluator, saved: StoredState | Relayed, arrays: PyTree) -> Model:
     """Returns the mean model of the checkpoint `saved`.
 
-    If the checkpoint and `run` have the same node count, the devices compute the mean, and each
-    process reads only its own shards. Otherwise, a host computes the mean. `arrays` is a pytree of
-    handles that read the saved arrays on demand.
+    If the checkpoint and `evaluator` have the same node count, the devices compute the mean, and
+    each process reads only its own shards. Otherwise, a host computes the mean. `arrays` is a
+    pytree of handles that read the saved arrays on demand.
     """
-    like = run.abstract_state()
+    like = evaluator.program.abstract_state()
     models = {"params": like.params, "statistics": like.statistics}
     # Another job may open a finished elastic run.
-    sources = range(saved.nodes) if saved.nodes == run.settings.nodes else None
+    sources = range(saved.nodes) if saved.nodes == evaluator.program.settings.nodes else None
     if isinstance(saved, Relayed):
         stacked = saved.restore(models, sources)
         weights = transfer.hand_out(lambda _: saved.local.weights) if sources else None
@@ -141,9 +145,11 @@ def _mean_model(run: Run, saved: StoredState | Relayed, arrays: PyTree) -> Model
             stacked, weights = saved.restore(models, sources), saved.weights
     else:
         params, statistics = jax.tree.map(mean_of, arrays)
-        params = run.placement.replicate(params, run.gossip.specs or jax.P())
-        return params, run.evaluation().recalibrate(params, statistics)
-    return run.evaluation().mean_model(**stacked, weights=weights)
+        params = evaluator.program.placement.replicate(
+            params, evaluator.program.gossip.specs or jax.P()
+        )
+        return params, evaluator.create().recalibrate(params, statistics)
+    return evaluator.create().mean_model(**stacked, weights=weights)
 
 
 def _to_host(tree: PyTree) -> PyTree:

@@ -83,19 +83,19 @@ def load(workdir: storage.PathLike, model: Any = None, *, trust_code: bool = Fal
         config.update(lift="simulate", wire_compression=False, allow_unstable=True)
         config.mesh.data = 1  # A worker may have had more devices than this machine has.
         run = frozen.restored(build(config, lazy=True), folder)
-        pure = run.model
+        pure = run.program.model
     arrays = stored_models(folder, saved, pure)
     params, statistics = jax.tree.map(mean_of, arrays)
     shards = config.mesh.model or 1
     if run is not None and config.recalibrate_batches:
-        statistics = run.evaluation().recalibrate(shard_locally(params, shards), statistics)
+        statistics = run.evaluator.create().recalibrate(shard_locally(params, shards), statistics)
     records, summary = metrics_until(folder, step)
     summary = {"steps": saved.step} | summary
     read_node = functools.partial(saved.node, arrays)
-    read_state = optimizer_states.from_checkpoint(saved, run)
+    read_state = optimizer_states.from_checkpoint(saved, run.program if run else None)
     mean = params, statistics
     tokens = model_files.token_folder(config)
-    labels = node_labels.read(folder) or (run.labels if run else ())
+    labels = node_labels.read(folder) or (run.data.labels if run else ())
     result = Result(
         pure, read_node, mean, records, summary, shards, read_state, tokens, labels, saved.nodes
     )

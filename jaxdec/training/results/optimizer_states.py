@@ -15,7 +15,7 @@ from jaxdec.models.adapters.base import is_key
 from jaxdec.topology import isolated
 from jaxdec.training.checkpointing import array_names
 from jaxdec.training.checkpointing.stored import StoredState
-from jaxdec.training.run import Run
+from jaxdec.training.program import Program
 from jaxdec.training.state import TrainState, state_shapes
 
 Reader = Callable[[int], PyTree]
@@ -24,22 +24,22 @@ Reader = Callable[[int], PyTree]
 MAX_BYTES = 2**30
 
 
-def from_memory(run: Run, state: TrainState) -> Reader:
+def from_memory(program: Program, state: TrainState) -> Reader:
     """Copies the optimizer states of this process's nodes to the host, and returns their reader."""
     size = tree_bytes(state.opt_state)
-    share = len(run.placement.own) / run.placement.n
-    if size * share > MAX_BYTES or (run.model_shards > 1 and jax.process_count() > 1):
+    share = len(program.placement.own) / program.placement.n
+    if size * share > MAX_BYTES or (program.model_shards > 1 and jax.process_count() > 1):
         return functools.partial(_not_held, "is too large to be kept in memory")
 
     def fetch(x: Any) -> PyTree:
         if is_key(x):
             return jax.random.wrap_key_data(fetch(jax.random.key_data(x)), dtype=x.dtype)
-        return run.placement.fetch_own(x)
+        return program.placement.fetch_own(x)
 
     stacked = jax.tree.map(fetch, state.opt_state)
-    own = run.own_nodes
-    count = run.settings.nodes
-    as_given = structure_restorer(run)
+    own = program.own_nodes
+    count = program.settings.nodes
+    as_given = structure_restorer(program)
 
     def read(node: int) -> PyTree:
         if not -count <= node < count:
@@ -51,13 +51,13 @@ def from_memory(run: Run, state: TrainState) -> Reader:
     return read
 
 
-def from_checkpoint(saved: StoredState, run: Run | None) -> Reader:
+def from_checkpoint(saved: StoredState, program: Program | None) -> Reader:
     """Returns a reader of the optimizer states in a checkpoint.
 
-    Without `run`, the optimizer's classes are unknown, and a state consists of dicts and lists.
+    Without `program`, the optimizer's classes are unknown, and a state consists of dicts and lists.
     """
-    like = None if run is None else {"opt_state": run.abstract_state().opt_state}
-    as_given = _unchanged if run is None else structure_restorer(run)
+    like = None if program is None else {"opt_state": program.abstract_state().opt_state}
+    as_given = _unchanged if program is None else structure_restorer(program)
 
     def read(node: int) -> PyTree:
         if like is None:
@@ -73,16 +73,18 @@ def from_checkpoint(saved: StoredState, run: Run | None) -> Reader:
     return read
 
 
-def structure_restorer(run: Run) -> Callable[[PyTree], PyTree]:
+def structure_restorer(program: Program) -> Callable[[PyTree], PyTree]:
     """Returns a function that gives a state the structure in which the user's optimizer sees it."""
-    layout = run.algorithm.layout
-    is_own = run.algorithm.own is not None or run.settings.algorithm.is_method
+    layout = program.algorithm.layout
+    is_own = program.algorithm.own is not None or program.settings.algorithm.is_method
     if layout is None or layout.is_identity or not is_own:
         return _unchanged
-    has_local_steps = run.algorithm.sync is not None
-    gossip = Gossip(isolated(1)) if has_local_steps else dataclasses.replace(run.gossip, specs=None)
-    optimizer = dataclasses.replace(run.algorithm.inner, layout=None)(gossip)
-    shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), run.model.params)
+    has_local_steps = program.algorithm.sync is not None
+    gossip = (
+        Gossip(isolated(1)) if has_local_steps else dataclasses.replace(program.gossip, specs=None)
+    )
+    optimizer = dataclasses.replace(program.algorithm.inner, layout=None)(gossip)
+    shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), program.model.params)
 
     def as_given(state: PyTree) -> PyTree:
         like = state_shapes(optimizer, layout.show(shapes), gossip)

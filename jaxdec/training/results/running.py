@@ -11,31 +11,33 @@ from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.models.adapters.base import is_key
 from jaxdec.models.sharding import shard_locally
+from jaxdec.training.program import Program
 from jaxdec.training.results import optimizer_states
-from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
 
 
 class RunningNodes:
     """The `callbacks.NodeReader` of `state`. It needs no other process."""
 
-    def __init__(self, run: Run, state: TrainState):
-        self._run, self._state, self.held = run, state, run.own_nodes
+    def __init__(self, program: Program, state: TrainState):
+        self._program, self._state, self.held = program, state, program.own_nodes
 
     def model(self, node: int) -> Any:
-        run = self._run
+        program = self._program
         arrays = self._copy((self._state.params, self._state.statistics), node)
-        return run.model.bind(*shard_locally(arrays, run.model_shards), run.model.frozen)
+        return program.model.bind(
+            *shard_locally(arrays, program.model_shards), program.model.frozen
+        )
 
     def optimizer_state(self, node: int) -> PyTree:
         return self._as_given(self._copy(self._state.opt_state, node))
 
     @functools.cached_property
     def _as_given(self) -> Callable[[PyTree], PyTree]:
-        return optimizer_states.structure_restorer(self._run)
+        return optimizer_states.structure_restorer(self._program)
 
     def _copy(self, tree: PyTree, node: int) -> PyTree:
-        count = self._run.settings.nodes
+        count = self._program.settings.nodes
         if not -count <= node < count:
             raise IndexError(f"node {node} does not exist; the run has {count} nodes")
         if node % count not in self.held:
@@ -43,7 +45,7 @@ class RunningNodes:
                 f"a callback asked for node {node}, which another process trains; read only the "
                 f"nodes in progress.nodes, here {self.held}"
             )
-        row = node % count if self._run.processes.node is None else 0
+        row = node % count if self._program.processes.node is None else 0
         return jax.tree.map(lambda x: _row(x, row), tree)
 
 

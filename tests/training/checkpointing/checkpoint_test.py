@@ -198,9 +198,9 @@ def test_parameters_are_sharded_after_a_restore(nodes, four, tmp_path):
     shared = fewer | {"lift": "mesh", "mesh.model": 2}
     fields = shared | {"restore": str(four), "steps": 63}
     run = build(_config(**fields))
-    like = run.abstract_state()
+    like = run.program.abstract_state()
     state, _ = restore.load_resized(
-        restore.locate_source(run.config, like), like, run.placement, "mean"
+        restore.locate_source(run.config, like), like, run.program.placement, "mean"
     )
     kernel, moment = (
         tree.layers[0].kernel[...] for tree in (state.params, optax.tree.get(state.opt_state, "mu"))

@@ -176,7 +176,7 @@ def test_a_config_builds_without_its_data_and_model(case):
     config = _config(*case)
     assert set(_fields(config)) == set(_fields(default.get_config()))
     run = build(config, abstract=True)
-    params = jax.tree.leaves(run.model.params)
+    params = jax.tree.leaves(run.program.model.params)
     assert all(isinstance(leaf, jax.ShapeDtypeStruct) for leaf in params)
     assert case not in PARAMETERS or sum(leaf.size for leaf in params) == PARAMETERS[case]
 
@@ -194,8 +194,8 @@ def test_a_config_builds_without_its_data_and_model(case):
 def test_its_step_lowers_without_its_data_and_model(case):
     config = _config(*case)
     run = build(config, abstract=True)
-    state, metrics = run.lower(run.phases[0]).out_info
-    assert _types(state) == _types(run.abstract_state())
+    state, metrics = run.program.lower(run.program.phases[0]).out_info
+    assert _types(state) == _types(run.program.abstract_state())
     assert metrics["train/loss_nodes"].shape == (config.nodes,)
 
 
@@ -211,14 +211,17 @@ def test_what_is_lowered_is_the_step_of_the_run(lift, model):
         {"lift": lift, "accumulate": 2, "model.hidden": None if model else (32,), **model}
     )
     run, abstract = build(config), build(config, abstract=True)
-    state, batch = run.initial_state(), run.placement.put_batch(next(run.batches()))
-    ours = abstract.abstract_state(), abstract.abstract_batch()
+    state, batch = (
+        run.program.initial_state(),
+        run.program.placement.put_batch(next(run.data.batches())),
+    )
+    ours = abstract.program.abstract_state(), abstract.program.abstract_batch()
     assert _types(ours) == _types((state, batch))
     if lift == "mesh":
         placed = jax.tree.map(lambda x: x.sharding, (state, batch))
         assert jax.tree.map(lambda x: x.sharding, ours) == placed
-    lowered = run.train_step().lower(state, batch, phase=2)
-    assert abstract.lower(2).as_text() == lowered.as_text()
+    lowered = run.program.train_step().lower(state, batch, phase=2)
+    assert abstract.program.lower(2).as_text() == lowered.as_text()
 
 
 @pytest.mark.slow
@@ -231,15 +234,15 @@ def test_each_shape_of_sentence_pairs_is_lowered_as_the_run_has_it(monkeypatch):
     config = _config("trans_de_en", **small)
     monkeypatch.setattr(factories, "_load", lambda *args: found)
     run = build(config)
-    assert run.batch_shapes == 4
-    assert run.executables == 4 * len(set(run.phases))
-    seen = {batch["labels"].shape[2]: batch for batch in itertools.islice(run.batches(), 60)}
+    assert run.program.batch_shapes == 4
+    assert run.program.executables == 4 * len(set(run.program.phases))
+    seen = {batch["labels"].shape[2]: batch for batch in itertools.islice(run.data.batches(), 60)}
     assert len(seen) == 4
     for shape, length in enumerate(sorted(seen)):
-        batch = run.placement.put_batch(seen[length])
-        assert _types(run.abstract_batch(shape)) == _types(batch)
-    lowered = run.train_step().lower(run.initial_state(), batch, phase=1)
-    assert run.lower(1, shape).as_text() == lowered.as_text()
+        batch = run.program.placement.put_batch(seen[length])
+        assert _types(run.program.abstract_batch(shape)) == _types(batch)
+    lowered = run.program.train_step().lower(run.program.initial_state(), batch, phase=1)
+    assert run.program.lower(1, shape).as_text() == lowered.as_text()
 
 
 @pytest.mark.slow
