@@ -14,8 +14,7 @@ docs/papers.md says where the values come from.
 from ml_collections import ConfigDict
 
 import jaxdec
-from jaxdec.recipes import _tiny
-from jaxdec.training.configuration import run_length
+from jaxdec.recipes import _derived, _tiny
 
 IMAGES, EPOCHS = 50_000, 160
 
@@ -38,7 +37,7 @@ def get_config(variant: str = "") -> ConfigDict:
     config.data.name = "cifar10"
     config.model.name = "resnet20"
 
-    config.eval_every = run_length.interval(config, 10, of=EPOCHS)
+    config.eval_every = _derived.interval(config, 10, of=EPOCHS)
     config.checkpoint_every = config.get_oneway_ref("eval_every")
     return _tiny.on_digits(config) if variant == "tiny" else config
 

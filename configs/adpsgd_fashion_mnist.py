@@ -14,7 +14,7 @@ Hardware: any; workers use one device each, or share one.
 from ml_collections import ConfigDict
 
 import jaxdec
-from jaxdec.training.configuration import run_length
+from jaxdec.recipes import _derived
 
 IMAGES, EPOCHS = 60_000, 6
 
@@ -39,7 +39,7 @@ def get_config() -> ConfigDict:
     config.model.channels = (32, 64)
 
     config.log_every = 20
-    config.eval_every = run_length.interval(config, 1, of=EPOCHS)
+    config.eval_every = _derived.interval(config, 1, of=EPOCHS)
     return config
 
 

@@ -16,8 +16,7 @@ docs/papers.md says where the values come from.
 from ml_collections import ConfigDict
 
 import jaxdec
-from jaxdec.recipes import _tiny
-from jaxdec.training.configuration import run_length
+from jaxdec.recipes import _derived, _tiny
 
 IMAGES = 1_281_167
 EPOCHS = 90
@@ -39,9 +38,9 @@ def get_config(variant: str = "") -> ConfigDict:
         config.wire_dtype = "int8"
     config.batch_size = 32 * config.get_ref("nodes") * gpus
     config.steps = EPOCHS * IMAGES // config.get_ref("batch_size")
-    config.schedule.name = run_length.schedule(config, "steps")
+    config.schedule.name = _derived.schedule(config, "steps")
     config.schedule.warmup_steps = config.get_ref("steps") * 5 // EPOCHS
-    config.schedule.boundaries = run_length.boundaries(config, DROPS, of=EPOCHS)
+    config.schedule.boundaries = _derived.boundaries(config, DROPS, of=EPOCHS)
 
     config.topology.name = "odd_hops"
     config.algorithm.name = "dmsgd"
@@ -56,10 +55,10 @@ def get_config(variant: str = "") -> ConfigDict:
 
     config.log_every = 50
     # Evaluation on all 50,000 images is expensive, so it runs every ten epochs.
-    config.eval_every = run_length.interval(config, 10, of=EPOCHS)
+    config.eval_every = _derived.interval(config, 10, of=EPOCHS)
     config.eval_batch = 250
     config.eval_nodes = False  # Only the mean model, for which each worker reads its share.
-    config.checkpoint_every = run_length.interval(config, 1, of=EPOCHS)
+    config.checkpoint_every = _derived.interval(config, 1, of=EPOCHS)
     return _tiny.on_digits(config) if variant == "tiny" else config
 
 

@@ -13,7 +13,7 @@ weight decay 1e-4 for ResNet-20, and 0.05 and 5e-4 for VGG-16.
 from ml_collections import ConfigDict
 
 import jaxdec
-from jaxdec.training.configuration import run_length
+from jaxdec.recipes import _derived
 
 IMAGES, EPOCHS = 50_000, 160
 MODELS = {"resnet20": (0.1, 1e-4), "vgg16": (0.05, 5e-4)}  # learning rate at 128, weight decay
@@ -39,7 +39,7 @@ def get_config(model: str = "resnet20") -> ConfigDict:
     config.data.name = "cifar10"
     config.model.name = model
 
-    config.eval_every = run_length.interval(config, 10, of=EPOCHS)
+    config.eval_every = _derived.interval(config, 10, of=EPOCHS)
     config.checkpoint_every = config.get_oneway_ref("eval_every")
     return config
 

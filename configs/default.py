@@ -5,20 +5,12 @@ Run: jaxdec train --config=default --workdir=DIR
 `jaxdec train --help=all` describes every field.
 """
 
-from jaxdec.training.configuration.defaults import (
-    ACCUMULATED_ADAM,
-    ADAMS,
-    ALLREDUCE_ADAM,
-    DECENTRALIZED_ADAM,
-    default_config,
-)
+from jaxdec import default_config
 
-__all__ = [
-    "ACCUMULATED_ADAM",
-    "ADAMS",
-    "ALLREDUCE_ADAM",
-    "DECENTRALIZED_ADAM",
-    "get_config",
-]
+# Overrides for the Adam variants that sweeps and studies compare.
+ACCUMULATED_ADAM = {"algorithm.name": "accumulated_adamw"}
+DECENTRALIZED_ADAM = {"algorithm.name": "decentralized_adamw"}
+ALLREDUCE_ADAM = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
+ADAMS = (ACCUMULATED_ADAM, DECENTRALIZED_ADAM, ALLREDUCE_ADAM)
 
 get_config = default_config

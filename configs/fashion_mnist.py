@@ -11,8 +11,8 @@ Hardware: any; 2 CPU cores simulate the nodes.
 from ml_collections import ConfigDict
 
 import jaxdec
-from jaxdec.training.configuration import run_length
-from jaxdec.training.configuration.defaults import ADAMS
+from jaxdec.recipes import _derived
+from jaxdec.recipes.default import ADAMS
 
 IMAGES, EPOCHS = 60_000, 6
 
@@ -32,7 +32,7 @@ def get_config() -> ConfigDict:
     config.model.channels = (32, 64)
 
     config.log_every = 20
-    config.eval_every = run_length.interval(config, 1, of=EPOCHS)
+    config.eval_every = _derived.interval(config, 1, of=EPOCHS)
     return config
 
 

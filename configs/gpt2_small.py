@@ -25,8 +25,7 @@ that remain, and saves every 20 minutes.
 from ml_collections import ConfigDict
 
 import jaxdec
-from jaxdec.recipes import _tiny
-from jaxdec.training.configuration import run_length
+from jaxdec.recipes import _derived, _tiny
 
 VARIANTS = ("fast", "ethernet", "workstations")
 
@@ -46,11 +45,11 @@ def get_config(variant: str = "") -> ConfigDict:
     config.accumulate = 2
     config.steps = 600_000
     config.schedule.name = "cosine"
-    config.schedule.warmup_steps = run_length.warmup(config, 2000)
+    config.schedule.warmup_steps = _derived.warmup(config, 2000)
     config.schedule.end = 0.1
 
     config.topology.name = "alternating_exponential_ring"
-    config.topology.local = run_length.per_host(config, 4)
+    config.topology.local = _derived.per_host(config, 4)
     config.algorithm.name = "accumulated_adamw"
     config.algorithm.window = 8
     config.algorithm.learning_rate = 6e-4

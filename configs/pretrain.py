@@ -23,7 +23,7 @@ decay rates and the clipping of :1b.
 from ml_collections import ConfigDict
 
 import jaxdec
-from jaxdec.training.configuration.automatic import RecipeLimit
+from jaxdec.recipes import _derived
 
 WIRE_DTYPES = {"": "int8", "fast": "int4", "scaled": "int4", "int2": "int2"}
 
@@ -66,7 +66,7 @@ def _real_size(config: ConfigDict, size: str) -> ConfigDict:
     config.schedule.end = 0.1
 
     config.wire_dtype = "int2"
-    config.outer.hub_gb_per_hour = RecipeLimit(HUB_GB_PER_HOUR)
+    config.outer.hub_gb_per_hour = _derived.hub_limit(HUB_GB_PER_HOUR)
     config.outer.join_warmup_steps = 30
     config.outer.checkpoint_minutes = {"124m": 30.0, "1b": 120.0}[size]
     config.algorithm.update(RATES[size])

@@ -17,7 +17,7 @@ import optax
 from ml_collections import ConfigDict
 
 import jaxdec
-from jaxdec.training.configuration.defaults import ADAMS
+from jaxdec.recipes.default import ADAMS
 
 CONTEXT, WIDTH, HIDDEN = 4, 8, 32
 CHARACTERS = 128  # ASCII; larger byte values are clipped to 127

@@ -11,7 +11,7 @@ Hardware: any; 2 CPU cores simulate the nodes.
 from ml_collections import ConfigDict
 
 import jaxdec
-from jaxdec.training.configuration.defaults import ADAMS
+from jaxdec.recipes.default import ADAMS
 
 
 def get_config() -> ConfigDict:

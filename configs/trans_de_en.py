@@ -11,15 +11,15 @@ Hardware: any; 2 CPU cores simulate the nodes.
 from ml_collections import ConfigDict
 
 import jaxdec
-from jaxdec.training.configuration import run_length
-from jaxdec.training.configuration.defaults import ADAMS
+from jaxdec.recipes import _derived
+from jaxdec.recipes.default import ADAMS
 
 
 def get_config() -> ConfigDict:
     config = jaxdec.default_config()
     config.batch_size = 4096  # tokens
     config.steps = 2000
-    config.schedule.name = run_length.schedule(config, "inverse_sqrt")
+    config.schedule.name = _derived.schedule(config, "inverse_sqrt")
     config.schedule.warmup_steps = config.get_ref("steps") // 10
     config.label_smoothing = 0.1
 
@@ -36,7 +36,7 @@ def get_config() -> ConfigDict:
     config.model.dropout = 0.1
 
     config.log_every = 20
-    config.eval_every = run_length.interval(config, 1, of=4)
+    config.eval_every = _derived.interval(config, 1, of=4)
     config.eval_batch = 50
     return config
 

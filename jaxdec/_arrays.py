@@ -1,4 +1,4 @@
-"""The kind, size, device and alignment of arrays."""
+"""The kind, size, device, alignment and mean of arrays."""
 
 import contextlib
 import math
@@ -54,3 +54,16 @@ def mapped_zeros(size: int, dtype: Any) -> np.ndarray:
     with contextlib.suppress(AttributeError, OSError):  # Only Linux has huge pages.
         pages.madvise(mmap.MADV_HUGEPAGE)
     return np.frombuffer(pages, dtype, size)
+
+
+def weighted_mean(values: Any, weights: Any, axis: int | None = None) -> Any:
+    """Returns the weighted mean, ignoring values of weight 0. Returns NaN if all weights are 0.
+
+    >>> float(weighted_mean([1.0, 5.0, np.nan], [3, 1, 0]))
+    2.0
+    """
+    if np.isscalar(weights) and weights == 1:  # Much quicker, and the usual case.
+        return np.asarray(values, float).mean(axis)
+    values, weights = np.broadcast_arrays(np.asarray(values, float), np.asarray(weights, float))
+    with np.errstate(invalid="ignore"):
+        return np.where(weights == 0, 0, weights * values).sum(axis) / weights.sum(axis)

@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdec._typing import PyTree
+from jaxdec.training import scale_state
 from jaxdec.training.configuration.factories import MAX_UNROLLED_MICROBATCHES
 from jaxdec.training.shares import Shares
 from jaxdec.training.tasks import loss_scale
@@ -158,7 +159,7 @@ def make_value_fn(
     def _second(primals: Any, tangents: Any) -> Any:
         params, (statistics, *rest) = primals
         _, lowered, _ = repeating(jax.lax.stop_gradient(params), statistics, *rest)
-        statistics = loss_scale.carried_over(lowered, loss_scale.removed(statistics))
+        statistics = scale_state.carried_over(lowered, scale_state.removed(statistics))
         return jax.jvp(lambda x: once(x, statistics, *rest)[0], (params,), tangents[:1])
 
     @jax.custom_jvp

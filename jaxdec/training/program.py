@@ -19,7 +19,7 @@ from jaxdec.models.adapters.base import by_name
 from jaxdec.models.gpt import Origin
 from jaxdec.models.pure import Pure
 from jaxdec.topology import Topology
-from jaxdec.training import packed_state
+from jaxdec.training import packed_state, scale_state
 from jaxdec.training.configuration import communication, sharing
 from jaxdec.training.configuration.settings import Settings
 from jaxdec.training.initialization import (
@@ -35,7 +35,6 @@ from jaxdec.training.processes import Processes
 from jaxdec.training.shares import Shares
 from jaxdec.training.state import AXES, TrainState, state_shapes
 from jaxdec.training.step import NodeStep, Overlapped, make_node_step
-from jaxdec.training.tasks import loss_scale
 from jaxdec.training.tasks.objective import MeshObjective, Objective
 from jaxdec.training.train_step import TrainStep
 from jaxdec.xla import compiler, overlap
@@ -172,7 +171,7 @@ class Program:
             params, statistics = self.placement.put_own(self.starts, (specs, REPLICATED))
             if self.objective.scales_loss:
                 first = self.placement.spread(self.objective.initial_statistics)
-                statistics = loss_scale.carried_over(first, statistics)
+                statistics = scale_state.carried_over(first, statistics)
         else:
             statistics = self.placement.spread(self.objective.initial_statistics)
             if self.model.initialize is None:

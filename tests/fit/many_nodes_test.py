@@ -101,7 +101,7 @@ def test_500_graphs_compile_one_step_and_resume_bitwise(tmp_path):
     matrices = list(map(random_graph, range(500)))
     assert len({W.tobytes() for W in matrices}) == 500
     fields = {"topology": matrices.__getitem__, "steps": 500, "log_every": 100}
-    with mock.patch("jaxdec.training.run.make_node_step", wraps=make_node_step) as traced:
+    with mock.patch("jaxdec.training.program.make_node_step", wraps=make_node_step) as traced:
         whole = fit(**fields)
     assert traced.call_count == whole.summary["executables"] == 1
     assert_close(models(whole), momentum_sgd(matrices))

@@ -127,7 +127,7 @@ def test_redrawn_graphs_combine_with_lazy_weights_and_global_averages(lift):
 @pytest.mark.usefixtures("single_steps")
 def test_1000_nodes_compile_one_step_and_a_killed_run_resumes_bitwise(tmp_path):
     graph, advance = FAILING | {"redraw": "step"}, Reporter.advance
-    with mock.patch("jaxdec.training.run.make_node_step", wraps=make_node_step) as traced:
+    with mock.patch("jaxdec.training.program.make_node_step", wraps=make_node_step) as traced:
         whole = fit(graph, nodes=1000)
     assert traced.call_count == whole.summary["executables"] == 1
     function = factories.make_redrawn(config_of(graph, nodes=1000))

@@ -18,6 +18,7 @@ import numpy as np
 from jax import lax
 
 from jaxdec import data
+from jaxdec._arrays import weighted_mean
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import outer
 from jaxdec.engines.peers import fragments, states
@@ -31,7 +32,6 @@ from jaxdec.training.loop.divergence import Failures, non_finite
 from jaxdec.training.peer_step import lifted
 from jaxdec.training.placement import uncached_to_host
 from jaxdec.training.program import Program
-from jaxdec.training.reporting.metrics import weighted_mean
 from jaxdec.training.reporting.throughput import BatchClock, WorkCounter
 from jaxdec.training.state import TrainState
 from jaxdec.training.tasks.objective import WEIGHT

@@ -6,9 +6,9 @@ from typing import Any
 from ml_collections import ConfigDict
 
 from jaxdec.errors import ConfigError
-from jaxdec.training.configuration import run_length
 from jaxdec.training.configuration.defaults import FIELDS, default_config
 from jaxdec.training.configuration.fields import flat
+from jaxdec.training.configuration.warmup import open_warmups
 from jaxdec.training.tasks import task
 
 _FIELDS = frozenset(name for name, (default, _) in FIELDS.items() if default is not ConfigDict)
@@ -28,12 +28,12 @@ def completed(config: ConfigDict) -> ConfigDict:
     """
     missing = _FIELDS - flat(config).keys()
     lacks_source = not missing and task.lacks_source(config)
-    if not (missing or lacks_source or run_length.open_warmups(config)):
+    if not (missing or lacks_source or open_warmups(config)):
         return config
     config = copy.deepcopy(config)
     with config.unlocked():
         _fill(config, default_config())
-    for warmup in run_length.open_warmups(config):
+    for warmup in open_warmups(config):
         warmup.fits_run = True
     if task.lacks_source(config):
         task.read_source(config)

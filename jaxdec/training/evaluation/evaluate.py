@@ -10,6 +10,7 @@ import jax
 import numpy as np
 
 from jaxdec import nodes
+from jaxdec._arrays import weighted_mean
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import blocks
 from jaxdec.data.indexed import InOrder
@@ -19,7 +20,6 @@ from jaxdec.training.evaluation import own_tests, shared_tests
 from jaxdec.training.evaluation.eval_batches import row_count
 from jaxdec.training.evaluation.recalibration import recompute, rounds
 from jaxdec.training.placement import REPLICATED, Placement
-from jaxdec.training.reporting.metrics import weighted_mean
 from jaxdec.training.tasks.objective import REPORTED, WEIGHT, Objective
 
 NodeMetrics = Literal["own", "mean", "none"]

@@ -14,6 +14,7 @@ from rich.console import Console
 from rich.table import Table
 
 from jaxdec import storage
+from jaxdec._arrays import weighted_mean
 from jaxdec.distributed import job_file
 from jaxdec.storage import as_checkpoint_error, read_if_exists, write_whole
 from jaxdec.training.console import ProgressBar
@@ -145,19 +146,6 @@ def not_finite(metrics: Mapping[str, Any]) -> str | None:
     """Returns "loss" or "gradient norm" if that is not finite in one node's step."""
     failed = (what for what in MUST_BE_FINITE if not math.isfinite(metrics.get(what, 0)))
     return next((what.replace("_", " ") for what in failed), None)
-
-
-def weighted_mean(values: Any, weights: Any, axis: int | None = None) -> Any:
-    """Returns the weighted mean, ignoring values of weight 0. Returns NaN if all weights are 0.
-
-    >>> float(weighted_mean([1.0, 5.0, np.nan], [3, 1, 0]))
-    2.0
-    """
-    if np.isscalar(weights) and weights == 1:  # Much quicker, and the usual case.
-        return np.asarray(values, float).mean(axis)
-    values, weights = np.broadcast_arrays(np.asarray(values, float), np.asarray(weights, float))
-    with np.errstate(invalid="ignore"):
-        return np.where(weights == 0, 0, weights * values).sum(axis) / weights.sum(axis)
 
 
 def means_by_worker(

@@ -8,12 +8,12 @@ from etils import epy
 from flax.traverse_util import unflatten_dict
 
 from jaxdec import storage
+from jaxdec.training import scale_state
 from jaxdec.training.checkpointing import stored
 from jaxdec.training.checkpointing.frozen_files import read_frozen
 from jaxdec.training.checkpointing.stored_arrays import mean_of
 from jaxdec.training.checkpointing.workdir import read_config, read_summary, split_path
 from jaxdec.training.reporting.metrics import history_of, read_records
-from jaxdec.training.tasks import loss_scale
 
 with epy.lazy_imports():
     import orbax.checkpoint as ocp
@@ -103,4 +103,4 @@ def model_arrays(saved: stored.StoredState) -> tuple[dict[str, Any], dict[str, A
     """Returns a checkpoint's parameters and batch statistics as nested dicts of lazy arrays."""
     nested = unflatten_dict(ocp.tree.to_flat_dict(saved.tree))
     statistics = nested.get("statistics", {})
-    return nested["params"], {k: x for k, x in statistics.items() if k != loss_scale.KEY}
+    return nested["params"], {k: x for k, x in statistics.items() if k != scale_state.KEY}

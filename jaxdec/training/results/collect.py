@@ -3,25 +3,26 @@
 import dataclasses
 import functools
 import json
+import re
 from collections.abc import Callable
 from typing import Any, NoReturn
 
 import jax
 
-from jaxdec import storage
+from jaxdec import nodes, storage
 from jaxdec._typing import PyTree
-from jaxdec.errors import CheckpointError
+from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.models.adapters.base import is_key
+from jaxdec.models.pure import Pure
 from jaxdec.training import device_memory
 from jaxdec.training.checkpointing import array_names, transfer
 from jaxdec.training.checkpointing.first_host import Relayed
 from jaxdec.training.checkpointing.stored import StoredState
 from jaxdec.training.checkpointing.stored_arrays import mean_of
 from jaxdec.training.evaluator import Evaluator
-from jaxdec.training.placement import to_host
+from jaxdec.training.placement import Placement, to_host
 from jaxdec.training.program import Program
 from jaxdec.training.results import model_files, optimizer_states
-from jaxdec.training.results.loading import stored_models
 from jaxdec.training.results.result import Result
 from jaxdec.training.run import Run
 from jaxdec.training.state import TrainState
@@ -161,3 +162,26 @@ def _to_host(tree: PyTree) -> PyTree:
         return to_host(x)
 
     return jax.tree.map(leaf, tree)
+
+
+def stored_models(folder: storage.Path, saved: StoredState, pure: Pure) -> tuple[PyTree, PyTree]:
+    """Returns lazy handles to the parameters and batch statistics in the checkpoint `saved`.
+
+    The handles have the same pytree structure as `(pure.params, pure.statistics)`.
+
+    Raises:
+      ConfigError: The checkpoint holds a different model.
+    """
+    like = Placement(saved.nodes).abstract({"params": pure.params, "statistics": pure.statistics})
+    wanted, arrays = array_names.named_leaves(like), saved.arrays(like)
+    # A model that was called before holds tuples of sown values, which are not saved.
+    for name, x in array_names.named_leaves({"statistics": pure.statistics}).items():
+        if name not in arrays and re.search(r"\.value\.\d+", name):
+            arrays[name] = nodes.stack(x, saved.nodes)
+    if difference := array_names.difference(arrays, wanted):
+        raise ConfigError(
+            f"workdir={folder} holds a different model: {difference}; pass a model with the "
+            "structure of the trained one"
+        )
+    stacked = array_names.map_named(lambda name, _: arrays[name], like)
+    return stacked["params"], stacked["statistics"]

@@ -2,15 +2,13 @@
 
 import functools
 import math
-import re
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 from ml_collections import ConfigDict
 
-from jaxdec import nodes, storage
-from jaxdec._typing import PyTree
+from jaxdec import storage
 from jaxdec.data.sources import EachNode
 from jaxdec.errors import ConfigError
 from jaxdec.models import builders, pretrained
@@ -23,9 +21,9 @@ from jaxdec.training.checkpointing.frozen_files import has_frozen, read_frozen
 from jaxdec.training.checkpointing.stored import StoredState
 from jaxdec.training.checkpointing.stored_arrays import mean_of
 from jaxdec.training.checkpointing.workdir import saved_config, split_path
-from jaxdec.training.placement import Placement
 from jaxdec.training.results import model_files, optimizer_states
 from jaxdec.training.results.arrays import metrics_until, model_arrays
+from jaxdec.training.results.collect import stored_models
 from jaxdec.training.results.result import Result, with_best
 from jaxdec.training.tasks import task
 from jaxdec.training.tasks.task import OBJECTS
@@ -100,29 +98,6 @@ def load(workdir: storage.PathLike, model: Any = None, *, trust_code: bool = Fal
         pure, read_node, mean, records, summary, shards, read_state, tokens, labels, saved.nodes
     )
     return with_best(result, best.read(folder, math.inf if step is None else step))
-
-
-def stored_models(folder: storage.Path, saved: StoredState, pure: Pure) -> tuple[PyTree, PyTree]:
-    """Returns lazy handles to the parameters and batch statistics in the checkpoint `saved`.
-
-    The handles have the same pytree structure as `(pure.params, pure.statistics)`.
-
-    Raises:
-      ConfigError: The checkpoint holds a different model.
-    """
-    like = Placement(saved.nodes).abstract({"params": pure.params, "statistics": pure.statistics})
-    wanted, arrays = array_names.named_leaves(like), saved.arrays(like)
-    # A model that was called before holds tuples of sown values, which are not saved.
-    for name, x in array_names.named_leaves({"statistics": pure.statistics}).items():
-        if name not in arrays and re.search(r"\.value\.\d+", name):
-            arrays[name] = nodes.stack(x, saved.nodes)
-    if difference := array_names.difference(arrays, wanted):
-        raise ConfigError(
-            f"workdir={folder} holds a different model: {difference}; pass a model with the "
-            "structure of the trained one"
-        )
-    stacked = array_names.map_named(lambda name, _: arrays[name], like)
-    return stacked["params"], stacked["statistics"]
 
 
 def _split_as_saved(

@@ -20,8 +20,9 @@ from jaxdec.models import builders, node_mesh
 from jaxdec.models.adapters.base import by_name, is_key
 from jaxdec.models.pure import Pure, take_apart
 from jaxdec.models.stored_weights import StoredWeight, read_stored
+from jaxdec.training import scale_state
 from jaxdec.training.placement import to_host
-from jaxdec.training.tasks import assignments, loss_scale
+from jaxdec.training.tasks import assignments
 from jaxdec.training.tasks.assignments import ASSIGNED, Assigning
 from jaxdec.xla import flops, late_gather, meshless
 
@@ -79,7 +80,7 @@ class Objective:
     def initial_statistics(self) -> PyTree:
         """One node's `TrainState.statistics` at step 0, including any loss scale."""
         own = self.pure.statistics
-        return loss_scale.initial(own) if self.scales_loss else own
+        return scale_state.initial(own) if self.scales_loss else own
 
     def at_step(self, frozen: PyTree, step: Any) -> PyTree:
         """Bundles `step` with the frozen parameters, if the loss takes the step number.
@@ -120,12 +121,12 @@ class Objective:
         def compute() -> tuple[jax.Array, Metrics, PyTree]:
             current = assignments.changed(params, changes) if changes else params
             (value, metrics, total), after = self.pure.call(
-                of_model, current, loss_scale.removed(statistics), frozen, key, train
+                of_model, current, scale_state.removed(statistics), frozen, key, train
             )
             returned = metrics.pop(_STATE, None)
             if train and adapter is not None:
                 after = adapter.with_returned_state(returned, after)
-            after = loss_scale.carried_over(statistics, after)
+            after = scale_state.carried_over(statistics, after)
             return value, metrics, Assigning(after, total) if changes else after
 
         return _with_node_axis(compute) if self.spans_nodes else compute()
