@@ -128,7 +128,7 @@ def pytest_terminal_summary(terminalreporter, config):
 def release_memory():
     """Makes `fit` skip its garbage collection, which is slow in a test process, and yields it."""
     with pytest.MonkeyPatch.context() as patch:
-        original = pkgutil.resolve_name(name := "jaxdec.trainer.release_memory")
+        original = pkgutil.resolve_name(name := "jaxdec.trainer.trainer.release_memory")
         if TAKES_SHORTCUTS:
             patch.setattr(name, lambda: None)
         yield original
@@ -137,20 +137,20 @@ def release_memory():
 @pytest.fixture
 def collected(release_memory, monkeypatch):
     """Lets `fit` collect garbage as it does for users."""
-    monkeypatch.setattr("jaxdec.trainer.release_memory", release_memory)
+    monkeypatch.setattr("jaxdec.trainer.trainer.release_memory", release_memory)
 
 
 @pytest.fixture(autouse=True, scope="session")
 def unhurried():
     """Keeps the machine's speed from deciding how many steps a call takes."""
-    with mock.patch("jaxdec.training.loop.step_loop.CALL_SECONDS", 1e9):
+    with mock.patch("jaxdec.loop.step_loop.CALL_SECONDS", 1e9):
         yield
 
 
 @pytest.fixture
 def single_steps(monkeypatch):
     """Makes each call take one step, so that a test can act between any two."""
-    monkeypatch.setattr("jaxdec.training.loop.step_loop.CALL_SECONDS", 0)
+    monkeypatch.setattr("jaxdec.loop.step_loop.CALL_SECONDS", 0)
 
 
 @pytest.fixture(autouse=True)
@@ -176,7 +176,7 @@ def python_path():
 @pytest.fixture(autouse=True, scope="session")
 def undrawn():
     """Skips a run's plots, which take a third of a short run, except within `runs.drawing()`."""
-    save_run = pkgutil.resolve_name(name := "jaxdec.training.reporting.plots.save_run")
+    save_run = pkgutil.resolve_name(name := "jaxdec.loop.reporting.plots.save_run")
 
     @functools.wraps(save_run)
     def save_if_asked(*args, **kwargs):

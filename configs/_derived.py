@@ -6,8 +6,8 @@ from typing import Any
 
 from ml_collections import ConfigDict, FieldReference
 
-from jaxdec.training.configuration.automatic import RecipeLimit
-from jaxdec.training.configuration.warmup import warmup as warmup
+from jaxdec.config.automatic import RecipeLimit
+from jaxdec.config.warmup import warmup as warmup
 
 
 def boundaries(config: ConfigDict, epochs: Sequence[int], *, of: int) -> FieldReference:

@@ -34,9 +34,9 @@ import jaxdec
 from configs import default
 from experiments.throughput import simulated
 from jaxdec import models
-from jaxdec.training import build as runs
-from jaxdec.training import precision
-from jaxdec.training.configuration import factories
+from jaxdec.config import factories
+from jaxdec.run import build as runs
+from jaxdec.run import precision
 from tests.references import algorithms as reference
 from tests.support import execution_modes
 

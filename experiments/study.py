@@ -13,9 +13,9 @@ import numpy as np
 from matplotlib.axes import Axes
 from ml_collections import ConfigDict
 
+from jaxdec.loop.run_context import keep_compiled
+from jaxdec.studies import rates, rows
 from jaxdec.tools import sweep
-from jaxdec.tools.compare import rates, rows
-from jaxdec.training.loop.run_context import keep_compiled
 
 
 class Cell(NamedTuple):

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import jaxdec
 from jaxdec import errors
+from jaxdec.config import own_imports
 from jaxdec.distributed import signals
-from jaxdec.training.tasks import own_imports
 from jaxdec.xla import platforms
 
 
@@ -32,13 +32,13 @@ COMMANDS = {
     "runs": Command("jaxdec.tools.runs", "main", "list the runs on a hub, or delete one"),
     "check": Command("jaxdec.tools.check", "start", "test a config on this machine or cluster"),
     "sweep": Command("jaxdec.tools.sweep", "main", "run a config's hyperparameter sweep"),
-    "compare": Command("jaxdec.tools.compare.command", "main", "tabulate and plot existing runs"),
+    "compare": Command("jaxdec.tools.compare", "main", "tabulate and plot existing runs"),
     "audit": Command(
-        "jaxdec.tools.audit.__main__", "start", "check overlap and memory for a target platform"
+        "jaxdec.tools.audit", "start", "check overlap and memory for a target platform"
     ),
-    "plan": Command("jaxdec.tools.runtime.plan", "start", "rank topologies by predicted step time"),
+    "plan": Command("jaxdec.tools.plan", "start", "rank topologies by predicted step time"),
     "calibrate": Command(
-        "jaxdec.tools.runtime.calibrate", "start", "measure compute and network speed for plan"
+        "jaxdec.tools.calibrate", "start", "measure compute and network speed for plan"
     ),
     "simulate": Command(
         "jaxdec.tools.simulate", "start", "train with simulated slow workers and links"

@@ -12,7 +12,7 @@ import textwrap
 import pytest
 
 import jaxdec
-from jaxdec.training.configuration import recipes
+from jaxdec.config import recipes
 from tests import ROOT
 
 LISTED = re.findall(r"^::: (\S+)", (ROOT / "docs" / "api.md").read_text(), flags=re.MULTILINE)

@@ -11,15 +11,16 @@ import pytest
 
 from jaxdec import data, storage
 from jaxdec import topology as topologies
+from jaxdec.config import serialization
 from jaxdec.data.parallel_text import trans_de_en, translation
 from jaxdec.data.text import stdlib
 from jaxdec.data.vision import fashion_mnist_files
 from jaxdec.engines.simulator import clock
 from jaxdec.errors import ConfigError
+from jaxdec.planning.runtime import profile
 from jaxdec.tools import data as command
-from jaxdec.tools.runtime import plan, profile
+from jaxdec.tools import plan
 from jaxdec.topology import array_files, text_files
-from jaxdec.training.configuration import serialization
 
 GERMAN = "Größe\nFlüsse\n"
 ENCODINGS = {

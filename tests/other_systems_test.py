@@ -12,8 +12,9 @@ import pytest
 
 from jaxdec.distributed import autotuning, gpus
 from jaxdec.models import blocks
-from jaxdec.tools import check, sweep_runs
-from jaxdec.tools.audit import targets
+from jaxdec.planning.audit import targets
+from jaxdec.studies import sweep_runs
+from jaxdec.tools import check
 from jaxdec.xla import flops, per_node, streams
 from tests.support import runs
 

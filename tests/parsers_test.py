@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from jaxdec.engines.asynchronous import trace
 from jaxdec.engines.asynchronous.replica import KINDS, Events
 from jaxdec.errors import ConfigError
-from jaxdec.tools.audit import targets
-from jaxdec.tools.runtime import profile, traces
+from jaxdec.planning.audit import targets
+from jaxdec.planning.runtime import profile, traces
 from jaxdec.xla import hlo
 from tests.support.hlo_samples import GPU, TPU, TPU_LOOP
 

@@ -18,7 +18,7 @@ from jax.interpreters import batching
 import jaxdec
 from jaxdec.gossip import stack_inspection
 from jaxdec.models import attention
-from jaxdec.training import schedules
+from jaxdec.run import schedules
 from jaxdec.xla import cudnn, internals, node_vmap, passes
 from tests.support.bytecode import renamed
 

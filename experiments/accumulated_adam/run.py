@@ -16,7 +16,7 @@ from matplotlib.figure import Figure
 from configs import default, small_batches
 from experiments.accumulated_adam import byte_gpt, characters
 from experiments.study import Cell, Study, bits, difference, markdown, report
-from jaxdec.training.loop.run_context import keep_compiled
+from jaxdec.loop.run_context import keep_compiled
 
 HERE = pathlib.Path(__file__).parent
 ALLREDUCE, PLAIN, FOUR, SIXTEEN = (

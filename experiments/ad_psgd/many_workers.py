@@ -15,7 +15,7 @@ from ml_collections import ConfigDict
 from experiments.ad_psgd import run
 from experiments.study import Cell, Outcome, Study, difference, markdown, mean_and_error, report
 from jaxdec.errors import TrainingDivergedError
-from jaxdec.training.loop.run_context import keep_compiled
+from jaxdec.loop.run_context import keep_compiled
 
 GPUS, PER_HOST, EPOCHS, BYTES = 128, 4, 10, 102.2e6
 PAPER = run.METHODS["AD-PSGD"] | {"topology.name": "odd_hops"}

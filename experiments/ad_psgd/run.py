@@ -30,8 +30,8 @@ from experiments.study import (
     report,
 )
 from jaxdec.engines.simulator.timing import timed
-from jaxdec.trainer import simulate
-from jaxdec.training.loop.run_context import keep_compiled
+from jaxdec.loop.run_context import keep_compiled
+from jaxdec.trainer.trainer import simulate
 
 HERE = pathlib.Path(__file__).parent
 METHODS: dict[str, dict[str, Any]] = {

@@ -36,8 +36,8 @@ from jaxdec.engines.asynchronous.worker import (
 )
 from jaxdec.engines.host import steps
 from jaxdec.engines.host.exchange import Exchange
+from jaxdec.run.build import build
 from jaxdec.topology import pairs as graph
-from jaxdec.training.build import build
 
 WIDTH = 1000  # The row length. All rows of a model are equal unless an update was torn.
 WARM = 2  # Untimed all-reduce steps, for compilation.

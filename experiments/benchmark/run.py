@@ -16,7 +16,7 @@ from matplotlib.ticker import EngFormatter
 
 import jaxdec
 from experiments import study
-from jaxdec.training.loop.run_context import keep_compiled
+from jaxdec.loop.run_context import keep_compiled
 
 HERE = pathlib.Path(__file__).parent
 # The reported metric of each problem, and its label.

@@ -14,9 +14,9 @@ import jax
 
 from configs import finetune
 from experiments.study import markdown, read_lines, report, write_lines
-from jaxdec.tools.audit import AHEAD_OF_TIME, audit, memory, targets
-from jaxdec.training.build import build
-from jaxdec.training.configuration.settings import resolve
+from jaxdec.config.settings import resolve
+from jaxdec.planning.audit import AHEAD_OF_TIME, audit, memory, targets
+from jaxdec.run.build import build
 
 HERE = pathlib.Path(__file__).parent
 KEYS = """model_type vocab_size hidden_size intermediate_size num_hidden_layers num_attention_heads

@@ -17,9 +17,9 @@ import numpy as np
 import jaxdec
 from experiments.finetune import pairs
 from experiments.study import markdown, read_lines, report, write_lines
+from jaxdec.config import factories
 from jaxdec.models import publish
-from jaxdec.trainer import train_and_evaluate
-from jaxdec.training.configuration import factories
+from jaxdec.trainer.trainer import train_and_evaluate
 
 HERE = pathlib.Path(__file__).parent
 FORMATS, STEPS, TEST_ROWS = (None, "int8", "nf4"), 30, 12

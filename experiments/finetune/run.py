@@ -21,8 +21,8 @@ import jaxdec
 from configs import default
 from experiments.finetune import loading, memory, pairs, quantized, speed
 from experiments.study import markdown, read_lines, report, write_lines
-from jaxdec.trainer import train_and_evaluate
-from jaxdec.training.configuration import factories
+from jaxdec.config import factories
+from jaxdec.trainer.trainer import train_and_evaluate
 
 HERE = pathlib.Path(__file__).parent
 REVISION = "12fd25f77366fa6b3b4b768ec3050bf629380bac"

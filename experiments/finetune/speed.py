@@ -38,8 +38,8 @@ def _jaxdec(rows: dict[str, np.ndarray], line: dict[str, Any]) -> Step:
     import optax
 
     import jaxdec
-    from jaxdec.training import arguments
-    from jaxdec.training.build import build
+    from jaxdec.run.build import build
+    from jaxdec.trainer import arguments
 
     load = jaxdec.models.from_pretrained
     load(NAME, lazy=True)  # Imports the libraries, and reads no weights.
@@ -165,7 +165,7 @@ def tables() -> dict[str, str]:
 def main(rounds: int) -> None:
     from experiments.finetune import pairs
     from experiments.study import report, write_lines
-    from jaxdec.training.configuration import factories
+    from jaxdec.config import factories
     from jaxdec.xla.per_node import cores
 
     processor = re.search(r"model name\s*: (.*)", pathlib.Path("/proc/cpuinfo").read_text())

@@ -12,8 +12,8 @@ from ml_collections import ConfigDict
 
 from configs import default
 from jaxdec.distributed import world
-from jaxdec.tools.runtime.host import Engine
-from jaxdec.training.build import build
+from jaxdec.planning.runtime.host import Engine
+from jaxdec.run.build import build
 
 WARM = 4  # steps that compile
 

@@ -18,7 +18,7 @@ from jaxdec import data
 from jaxdec.data import prefetch
 from jaxdec.data.dataset import StepsPlan
 from jaxdec.data.vision import imagenet
-from jaxdec.training.build import build
+from jaxdec.run.build import build
 
 FOLDER = pathlib.Path(__file__).parent
 IMAGES = 512  # They are also the batch.

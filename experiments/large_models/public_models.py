@@ -16,8 +16,8 @@ import optax
 import jaxdec
 from experiments.study import write_lines
 from jaxdec._typing import PyTree
-from jaxdec.training import arguments
-from jaxdec.training.build import build
+from jaxdec.run.build import build
+from jaxdec.trainer import arguments
 
 SHARDS = 8
 # The transformers class of each checkpoint.

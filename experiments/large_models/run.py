@@ -11,8 +11,8 @@ from typing import Any
 
 from configs import llama
 from experiments.study import markdown, read_lines, report, write_lines
-from jaxdec.tools.audit import audit, targets
-from jaxdec.tools.audit.report import to_json
+from jaxdec.planning.audit import audit, targets
+from jaxdec.planning.audit.report import to_json
 
 HERE = pathlib.Path(__file__).parent
 TARGET = "cuda:h100:4x8"

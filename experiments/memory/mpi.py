@@ -23,9 +23,9 @@ import jaxdec
 from experiments import study
 from experiments.memory import stages
 from experiments.memory.run import ALLOCATOR
-from jaxdec.training.loop.reporter import Reporter
-from jaxdec.training.loop.store import Store
-from jaxdec.training.reporting import plots
+from jaxdec.loop.reporter import Reporter
+from jaxdec.loop.reporting import plots
+from jaxdec.loop.store import Store
 
 FOLDER, RESULTS = pathlib.Path(__file__).parent, "mpi.jsonl"
 NODES, WIDTH, STEPS = (2, 4, 8), 1000, 10

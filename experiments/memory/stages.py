@@ -15,12 +15,12 @@ import jax.numpy as jnp
 import numpy as np
 
 import jaxdec
+from jaxdec.config.task import OBJECTS
+from jaxdec.loop.results.collect import collect_result
+from jaxdec.run.build import build
 from jaxdec.tools.export import export
-from jaxdec.training.build import build
-from jaxdec.training.checkpointing import stored
-from jaxdec.training.checkpointing.checkpoint import Checkpoints
-from jaxdec.training.results.collect import collect_result
-from jaxdec.training.tasks.task import OBJECTS
+from jaxdec.workdir import stored
+from jaxdec.workdir.checkpoint import Checkpoints
 
 LAYERS, WARM_UP_WIDTH, REPEATS = 15, 8, 15
 Measure = Callable[[str], contextlib.AbstractContextManager[None]]

@@ -12,7 +12,7 @@ import optax
 from flax import nnx
 
 from jaxdec.models import Gpt
-from jaxdec.training.run import Run
+from jaxdec.run.run import Run
 
 OPTIONS = {"xla_gpu_enable_latency_hiding_scheduler": True}
 

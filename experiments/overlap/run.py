@@ -30,15 +30,22 @@ from configs import (
 )
 from experiments.overlap import own_model, plain
 from experiments.study import in_new_process, markdown, measure_or_run, read_lines, report
+from jaxdec.config import spanning
+from jaxdec.planning.audit import (
+    analyze,
+    audit_run,
+    build_for,
+    peak_seconds,
+    targets,
+    with_allreduce,
+)
+from jaxdec.planning.audit.schedule import predict
+from jaxdec.planning.runtime import options
+from jaxdec.planning.runtime.profile import Model, Profile
+from jaxdec.run.run import Run
 from jaxdec.runtime_model.compute import Compute
 from jaxdec.runtime_model.network import Link
-from jaxdec.tools.audit import analyze, audit_run, build_for, peak_seconds, targets, with_allreduce
-from jaxdec.tools.audit.schedule import predict
-from jaxdec.tools.runtime import options
-from jaxdec.tools.runtime.profile import Model, Profile
-from jaxdec.training import arguments
-from jaxdec.training.configuration import spanning
-from jaxdec.training.run import Run
+from jaxdec.trainer import arguments
 
 HERE = pathlib.Path(__file__).parent
 GBITS = (5, 7, 10, 14, 18, 25, 35, 50, 70, 100, 200, 400, 800, 3200)  # Per host.

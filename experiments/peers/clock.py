@@ -22,7 +22,7 @@ from experiments.study import markdown, read_lines
 from experiments.worth.run import single_time
 from jaxdec.data import prepared
 from jaxdec.engines.peers.replica import Replica
-from jaxdec.trainer import train_and_evaluate
+from jaxdec.trainer.trainer import train_and_evaluate
 from tests.support.cluster import HOME
 from tests.support.internet import Internet
 

@@ -20,11 +20,11 @@ from configs import pretrain
 from experiments.study import markdown, mean_and_error, read_lines, write_lines
 from jaxdec.engines.peers import kinds, states
 from jaxdec.engines.peers.batches import batches_of
+from jaxdec.loop.run_context import keep_compiled
 from jaxdec.peers import dense
 from jaxdec.peers.donating import Layout
 from jaxdec.peers.learner import OuterStep
-from jaxdec.training.build import build
-from jaxdec.training.loop.run_context import keep_compiled
+from jaxdec.run.build import build
 
 HERE = pathlib.Path(__file__).parent
 LOCAL_STEPS = 16

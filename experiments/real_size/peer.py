@@ -27,8 +27,8 @@ def main(record: str, step_seconds: float, flags: list[str]) -> None:
     from jaxdec import cli
     from jaxdec.engines.peers.outputs import Outputs
     from jaxdec.engines.peers.replica import Replica
+    from jaxdec.loop.identity import probes
     from jaxdec.peers.peer import Peer
-    from jaxdec.training.identity import probes
 
     spent = collections.defaultdict[str, float](float)
     found: dict[str, Any] = {"rounds": [], "live_bytes": 0}

@@ -18,8 +18,8 @@ from experiments.real_size import group
 from jaxdec.engines.peers import fragments
 from jaxdec.peers import dense, pacing
 from jaxdec.peers.records import Speed
-from jaxdec.tools.audit import audit, targets
-from jaxdec.training.build import model_of
+from jaxdec.planning.audit import audit, targets
+from jaxdec.run.build import model_of
 
 HERE = pathlib.Path(__file__).parent
 FIELDS = "model.layers", "model.width", "model.heads", "model.mlp", "data.vocabulary"

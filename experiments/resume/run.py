@@ -20,8 +20,8 @@ from rich.console import Console
 from rich.table import Table
 
 from configs import quickstart
-from jaxdec.training import build as runs
-from jaxdec.training.checkpointing import stored
+from jaxdec.run import build as runs
+from jaxdec.workdir import stored
 
 KILLS = 20
 FIELDS = {

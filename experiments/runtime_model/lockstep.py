@@ -16,10 +16,10 @@ from experiments.study import markdown, read_lines
 from jaxdec import topology as topologies
 from jaxdec.distributed import hosts
 from jaxdec.distributed.hosts import Job
+from jaxdec.run.build import build
 from jaxdec.runtime_model.compute import Compute
 from jaxdec.runtime_model.model import Work, ends
 from jaxdec.runtime_model.network import Link, Network
-from jaxdec.training.build import build
 
 HERE, FILE = pathlib.Path(__file__).parent, "lockstep.jsonl"
 PROCESSES = (2, 4)

@@ -15,11 +15,11 @@ import numpy as np
 
 from experiments.runtime_model.cells import CALIBRATED_ON, WARM, Cell
 from jaxdec.distributed.world import World, connect
-from jaxdec.tools.runtime.calibrate import of_processes
-from jaxdec.tools.runtime.host import Engine
-from jaxdec.tools.runtime.profile import Profile
-from jaxdec.training.build import build
-from jaxdec.training.loop.run_context import keep_compiled
+from jaxdec.loop.run_context import keep_compiled
+from jaxdec.planning.runtime.host import Engine
+from jaxdec.planning.runtime.profile import Profile
+from jaxdec.run.build import build
+from jaxdec.tools.calibrate import of_processes
 
 HERE = pathlib.Path(__file__).parent
 FAST, CALIBRATED = 4000, 250  # Mbit/s during compilation and during calibration.

@@ -9,10 +9,10 @@ import numpy as np
 
 from experiments.runtime_model.cells import Cell
 from jaxdec import topology as topologies
+from jaxdec.config import factories
+from jaxdec.planning.runtime.profile import ENGINES, Model, Profile, load
 from jaxdec.runtime_model.model import step_seconds
-from jaxdec.tools.runtime.profile import ENGINES, Model, Profile, load
 from jaxdec.topology import Topology
-from jaxdec.training.configuration import factories
 
 HERE = pathlib.Path(__file__).parent
 INPUTS, CLASSES = 64, 10  # The sizes of the digits dataset.

@@ -23,7 +23,7 @@ from experiments.runtime_model import cells, lockstep, published
 from experiments.runtime_model.cells import METHODS, Cell
 from experiments.runtime_model.predictions import predict, profile_of
 from experiments.study import Results, markdown, report
-from jaxdec.tools.runtime.options import load_of, options
+from jaxdec.planning.runtime.options import load_of, options
 
 HERE = pathlib.Path(__file__).parent
 UNMEASURED = "Not measured yet."

@@ -8,8 +8,8 @@ import optax
 import jaxdec
 from experiments.slow_links import baselines, pacing, setting
 from experiments.slow_links.setting import MBITS, NODES, SETTINGS, Setting
-from jaxdec.training.build import build
-from jaxdec.training.loop.run_context import keep_compiled
+from jaxdec.loop.run_context import keep_compiled
+from jaxdec.run.build import build
 
 
 def train(pacer: pacing.Pacer, batch: int = 1, **options: Any) -> None:

@@ -19,10 +19,10 @@ from experiments import study
 from experiments.slow_links.pacing import UNLIMITED
 from experiments.slow_links.setting import MBITS, PAYLOAD, SETTINGS, STEPS, Setting, message_bytes
 from jaxdec import topology
+from jaxdec.planning.runtime import local_steps
 from jaxdec.runtime_model.compute import Compute
 from jaxdec.runtime_model.model import Work
 from jaxdec.runtime_model.network import Link, Network
-from jaxdec.tools.runtime import local_steps
 
 HERE = pathlib.Path(__file__).parent
 

@@ -14,7 +14,7 @@ from experiments.slow_links import baselines
 from jaxdec import Gossip, algorithms, wire
 from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.gossip import sparse
-from jaxdec.training.build import model_of
+from jaxdec.run.build import model_of
 
 NODES = 4
 MBITS = {"data centre": 1000, "home": 1}

@@ -20,7 +20,7 @@ from scipy.interpolate import make_interp_spline
 
 from configs.default import ALLREDUCE_ADAM
 from experiments.study import Results, difference, markdown, mean_and_error, read_lines, report
-from jaxdec.tools.compare import rows
+from jaxdec.studies import rows
 
 HERE = pathlib.Path(__file__).parent
 RATES = (0.001, 0.0016, 0.0025, 0.004, 0.0063, 0.01, 0.016, 0.025, 0.04, 0.063, 0.1)

@@ -15,7 +15,7 @@ from ml_collections import ConfigDict
 from configs import finetune, pretrain
 from experiments.finetune import pairs
 from jaxdec import Gossip, algorithms, topology
-from jaxdec.training.build import model_of
+from jaxdec.run.build import model_of
 from jaxdec.xla.jaxprs import work_of
 
 Flags = dict[str, Any]  # The values of --config.FIELD by field.

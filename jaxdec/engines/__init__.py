@@ -9,11 +9,11 @@ from jaxdec import peers as protocol
 from jaxdec import storage
 from jaxdec.distributed import engine_table, script
 from jaxdec.distributed.world import World
-from jaxdec.training import balance
-from jaxdec.training.callbacks import Callback
-from jaxdec.training.loop.store import Store
-from jaxdec.training.processes import JAX_PROCESSES, Processes
-from jaxdec.training.run import Run
+from jaxdec.loop.callbacks import Callback
+from jaxdec.loop.store import Store
+from jaxdec.run import balance
+from jaxdec.run.processes import JAX_PROCESSES, Processes
+from jaxdec.run.run import Run
 
 # Takes the engine and `watchdog_seconds`, and provides and watches the processes of a job.
 Job = Callable[[str, float], contextlib.AbstractContextManager[World | None]]

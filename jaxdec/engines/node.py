@@ -15,13 +15,13 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdec import data, nodes
 from jaxdec._typing import PyTree
+from jaxdec.config.communication import worker_options
 from jaxdec.models.adapters.base import is_key
-from jaxdec.training.configuration.communication import worker_options
-from jaxdec.training.gradient import VALUE, make_gradient
-from jaxdec.training.program import Program
-from jaxdec.training.state import NODE, TrainState
-from jaxdec.training.tasks.assignments import ASSIGNED
-from jaxdec.training.tasks.objective import WEIGHT
+from jaxdec.run.gradient import VALUE, make_gradient
+from jaxdec.run.program import Program
+from jaxdec.run.tasks.assignments import ASSIGNED
+from jaxdec.run.tasks.objective import WEIGHT
+from jaxdec.workdir.state import NODE, TrainState
 
 
 class Model(NamedTuple):

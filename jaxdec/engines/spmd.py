@@ -7,15 +7,15 @@ import jax
 from jaxdec import storage
 from jaxdec.distributed import hosts
 from jaxdec.errors import TrainingDivergedError
-from jaxdec.training import device_memory
-from jaxdec.training.callbacks import Callback
-from jaxdec.training.loop import lockstep, step_loop
-from jaxdec.training.loop.first_host_store import store_for
-from jaxdec.training.loop.lifecycle import start_run
-from jaxdec.training.loop.reporter import Reporter
-from jaxdec.training.loop.run_context import RunContext
-from jaxdec.training.loop.store import Store
-from jaxdec.training.run import Run
+from jaxdec.loop import lockstep, step_loop
+from jaxdec.loop.callbacks import Callback
+from jaxdec.loop.first_host_store import store_for
+from jaxdec.loop.lifecycle import start_run
+from jaxdec.loop.reporter import Reporter
+from jaxdec.loop.run_context import RunContext
+from jaxdec.loop.store import Store
+from jaxdec.run import device_memory
+from jaxdec.run.run import Run
 
 
 def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:

@@ -1,1 +1,1 @@
-"""The implementations of the `jaxdec` subcommands."""
+"""The `jaxdec` subcommands: their flags and output, and the launchers."""

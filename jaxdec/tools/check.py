@@ -39,22 +39,23 @@ from rich.console import Console
 from rich.table import Table
 
 from jaxdec import storage
+from jaxdec.config import communication, serialization, variants
+from jaxdec.config.completion import completed
+from jaxdec.config.defaults import default_config
+from jaxdec.console import screen
 from jaxdec.distributed import engine_table, hosts
+from jaxdec.distributed.placement import Placement
 from jaxdec.errors import ConfigError, print_warning
 from jaxdec.gossip import exchange
-from jaxdec.tools import check_disks, check_steps, command, token_cost, verdict
-from jaxdec.tools.runtime import spmd
-from jaxdec.training import build as runs
-from jaxdec.training import device_memory
-from jaxdec.training.configuration import communication, serialization, variants
-from jaxdec.training.configuration.completion import completed
-from jaxdec.training.configuration.defaults import default_config
-from jaxdec.training.console import screen
-from jaxdec.training.experiment import Experiment
-from jaxdec.training.placement import Placement
-from jaxdec.training.program import Program
-from jaxdec.training.run import Run
-from jaxdec.training.train_step import TrainStep
+from jaxdec.planning import token_cost, verdict
+from jaxdec.planning.runtime import spmd
+from jaxdec.run import build as runs
+from jaxdec.run import device_memory
+from jaxdec.run.program import Program
+from jaxdec.run.run import Run
+from jaxdec.run.train_step import TrainStep
+from jaxdec.tools import check_disks, check_steps, command
+from jaxdec.trainer.experiment import Experiment
 from jaxdec.xla import compiler, per_node
 
 Exchange = Callable[[jax.Array], jax.Array]

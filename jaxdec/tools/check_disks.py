@@ -7,9 +7,9 @@ import jax
 
 from jaxdec import storage
 from jaxdec.distributed import hosts
-from jaxdec.training.checkpointing import first_host
-from jaxdec.training.loop.first_host_store import FirstHostStore
-from jaxdec.training.run import Run
+from jaxdec.loop.first_host_store import FirstHostStore
+from jaxdec.run.run import Run
+from jaxdec.workdir import first_host
 
 
 def describe(run: Run, folder: storage.Path | None) -> str:

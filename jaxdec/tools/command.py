@@ -15,13 +15,13 @@ from absl import app, flags, logging
 from ml_collections import config_flags
 
 from jaxdec import storage
+from jaxdec.config import task
 from jaxdec.distributed import hosts, startup
 from jaxdec.distributed.world import World
 from jaxdec.errors import EXIT_CODES, RETRY, ConfigError, exit_code, exit_now, print_error
 from jaxdec.tools import config_file, usage
 from jaxdec.tools.config_flags import split
-from jaxdec.training import epochs
-from jaxdec.training.tasks import task
+from jaxdec.trainer import epochs
 from jaxdec.xla import cache, platforms
 
 CONFIG = config_flags.DEFINE_config_file("config", None, "A config file, recipe or workdir.")

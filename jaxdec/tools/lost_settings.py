@@ -9,10 +9,9 @@ from typing import Any
 from ml_collections import ConfigDict, FieldReference
 
 from jaxdec.algorithms import table
+from jaxdec.config import fields, task
+from jaxdec.config.defaults import FIELDS
 from jaxdec.errors import warn
-from jaxdec.training.configuration import fields
-from jaxdec.training.configuration.defaults import FIELDS
-from jaxdec.training.tasks import task
 
 # Their fields become arguments of a function, which refuses those that it does not take.
 _PASSED_ON = ("algorithm.", "topology.", "outer.", "model.", "data.", "mesh.")

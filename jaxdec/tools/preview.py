@@ -17,13 +17,13 @@ import numpy as np
 from absl import flags
 from rich.text import Text
 
+from jaxdec.config import factories
+from jaxdec.console import screen
 from jaxdec.data import Batch, huggingface
 from jaxdec.data.chats import conversations
 from jaxdec.data.chats.chat_tokenizer import ChatTokenizer, Tokens
 from jaxdec.errors import ConfigError
 from jaxdec.tools import command
-from jaxdec.training.configuration import factories
-from jaxdec.training.console import screen
 
 RECORDS = flags.DEFINE_integer("records", 3, "Number of examples to print.", lower_bound=0)
 

@@ -13,11 +13,11 @@ firewall, also set the port of JAX's coordination service with --service_port=PO
 
 from collections.abc import Sequence
 
-from jaxdec import trainer
 from jaxdec.errors import TrainingDivergedError
+from jaxdec.loop.run_context import keeping_compiled
 from jaxdec.tools import command
-from jaxdec.training.checkpointing import workdir
-from jaxdec.training.loop.run_context import keeping_compiled
+from jaxdec.trainer import trainer
+from jaxdec.workdir import workdir
 
 
 def main(_: Sequence[str]) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from ml_collections import ConfigDict
 
-from jaxdec.training.configuration import fields, recipes
+from jaxdec.config import fields, recipes
 
 COMMON = """Common options:
   --config=quickstart                    A recipe, or your own config file

@@ -12,7 +12,7 @@ from flax import nnx
 import jaxdec
 from jaxdec.models.adapters.base import by_name
 from jaxdec.models.lora import Adapter
-from jaxdec.training.build import build
+from jaxdec.run.build import build
 from jaxdec.xla.jaxprs import walk
 from tests.references.algorithms import orthogonalized
 

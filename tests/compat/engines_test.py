@@ -7,7 +7,7 @@ import pytest
 
 import jaxdec
 from jaxdec.engines.asynchronous import trace
-from jaxdec.trainer import train_and_evaluate
+from jaxdec.trainer.trainer import train_and_evaluate
 from tests import ROOT
 from tests.support import runs
 from tests.support.host_jobs import start

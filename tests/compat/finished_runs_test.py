@@ -10,8 +10,7 @@ import numpy as np
 import pytest
 
 import jaxdec
-from jaxdec.training.configuration import serialization
-from jaxdec.training.tasks import task
+from jaxdec.config import serialization, task
 from tests import ROOT
 from tests.support import runs
 

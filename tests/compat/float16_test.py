@@ -29,7 +29,7 @@ def test_the_run_resumes_with_its_scale_or_the_first(name, exponents, tmp_path):
 
 @pytest.mark.slow
 def test_a_run_that_no_longer_needs_its_scale_resumes(tmp_path, monkeypatch):
-    monkeypatch.setattr("jaxdec.training.precision.needs_loss_scale", lambda *_: False)
+    monkeypatch.setattr("jaxdec.run.precision.needs_loss_scale", lambda *_: False)
     folder = shutil.copytree(SAVED / "scaled", tmp_path / "run")
     result = runpy.run_path(SAVED / "programs.py")["fit"](folder)
     assert result.model.weight[...] == -(4 * 1 + 3 * 3) / 2

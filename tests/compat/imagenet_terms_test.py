@@ -7,8 +7,8 @@ import pytest
 
 import jaxdec
 from jaxdec.engines.peers import terms
-from jaxdec.training.build import build
-from jaxdec.training.identity import probes
+from jaxdec.loop.identity import probes
+from jaxdec.run.build import build
 
 
 @pytest.mark.slow

@@ -6,8 +6,8 @@ import shutil
 import numpy as np
 import pytest
 
-from jaxdec.trainer import train_and_evaluate
-from jaxdec.training.checkpointing import array_names, stored
+from jaxdec.trainer.trainer import train_and_evaluate
+from jaxdec.workdir import array_names, stored
 from tests import ROOT
 from tests.support import runs
 from tests.support.host_jobs import start

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import jaxdec
-from jaxdec.training.checkpointing.array_names import named_leaves
+from jaxdec.workdir.array_names import named_leaves
 from tests.workdirs.fit_0_1 import programs
 
 pytestmark = pytest.mark.slow

@@ -9,9 +9,8 @@ import pytest
 import jaxdec
 from jaxdec import topology
 from jaxdec.algorithms import outer, table
+from jaxdec.config import factories, task
 from jaxdec.errors import ConfigError
-from jaxdec.training.configuration import factories
-from jaxdec.training.tasks import task
 
 OPTIONS = {"weighted": "metropolis", "directed": 0.5, "redraw": 3, "file": "no path"}
 MODELS = [1, 3]  # After one step on the graph of `mine`.

@@ -6,9 +6,9 @@ import shutil
 import pytest
 
 from jaxdec.errors import CheckpointError
-from jaxdec.trainer import train_and_evaluate
-from jaxdec.training.checkpointing import per_node, stored
-from jaxdec.training.checkpointing.per_node import Manifest, Part
+from jaxdec.trainer.trainer import train_and_evaluate
+from jaxdec.workdir import per_node, stored
+from jaxdec.workdir.per_node import Manifest, Part
 from tests.support import runs
 from tests.support.host_jobs import start
 from tests.support.old_run import OLD, PER_NODE, assert_ends_like_the_old_run

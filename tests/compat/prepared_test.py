@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 import jaxdec
+from jaxdec.config import serialization
 from jaxdec.data.vision import records
-from jaxdec.trainer import train_and_evaluate
-from jaxdec.training.configuration import serialization
+from jaxdec.trainer.trainer import train_and_evaluate
 from tests import ROOT
 
 SAMPLE = ROOT / "tests" / "workdirs" / "prepared_format_1"

@@ -10,8 +10,8 @@ import pytest
 import safetensors.numpy
 
 import jaxdec
+from jaxdec.studies import workdirs
 from jaxdec.tools import export
-from jaxdec.tools.compare import workdirs
 from tests import ROOT
 from tests.support import runs
 

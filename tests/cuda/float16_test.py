@@ -8,7 +8,7 @@ import pytest
 
 import jaxdec
 from configs import gpt2_small, imagenet_accumulated_adam, transformer_wmt14
-from jaxdec.tools.audit import AHEAD_OF_TIME, audit, build_for, targets
+from jaxdec.planning.audit import AHEAD_OF_TIME, audit, build_for, targets
 from tests.support.cuda_steps import as_in_training  # noqa: F401
 
 pytestmark = pytest.mark.cuda

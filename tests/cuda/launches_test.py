@@ -3,8 +3,8 @@
 import pytest
 
 from configs import cifar10
-from jaxdec.tools.audit import audit, targets
-from jaxdec.training.configuration.variants import with_allreduce
+from jaxdec.config.variants import with_allreduce
+from jaxdec.planning.audit import audit, targets
 from tests.support.cuda_steps import as_in_training  # noqa: F401
 
 pytestmark = pytest.mark.cuda

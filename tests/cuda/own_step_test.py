@@ -11,7 +11,7 @@ from jax import P
 import jaxdec
 from jaxdec import models
 from jaxdec.models import families
-from jaxdec.tools.audit import analyze, targets
+from jaxdec.planning.audit import analyze, targets
 from tests.support import tiny_llama
 from tests.support.cuda_steps import as_in_training  # noqa: F401
 

@@ -19,11 +19,11 @@ from tensorflow_datasets.core.hashing import Hasher
 import jaxdec
 from experiments.input import run as stand_in
 from jaxdec import data
+from jaxdec.config import serialization
 from jaxdec.data.vision import cifar10, imagenet, imagenet_files, images, record_writer, records
+from jaxdec.run import reading
+from jaxdec.run.tasks.builtin import make_task
 from jaxdec.tools import data as command
-from jaxdec.training import reading
-from jaxdec.training.configuration import serialization
-from jaxdec.training.tasks.builtin import make_task
 from tests import ROOT
 from tests.support import runs
 

@@ -9,6 +9,9 @@ import numpy as np
 import pytest
 
 import jaxdec
+from jaxdec.config import factories, validate
+from jaxdec.config.completion import changed
+from jaxdec.config.settings import resolve
 from jaxdec.data import partition
 from jaxdec.data.parallel_text import packed_pairs
 from jaxdec.data.parallel_text.sentence_pairs import BEGIN, END, PAD, SentencePairs, Texts
@@ -16,10 +19,7 @@ from jaxdec.data.parallel_text.translation import PairsDataset
 from jaxdec.data.placeholders import PairsOutline
 from jaxdec.data.sources import UserData
 from jaxdec.errors import ConfigError
-from jaxdec.training.configuration import factories, validate
-from jaxdec.training.configuration.completion import changed
-from jaxdec.training.configuration.settings import resolve
-from jaxdec.training.loop.data_order import DataOrder
+from jaxdec.loop.data_order import DataOrder
 from tests.support import seeds
 
 FIRST = 100  # The first source token of pair i is FIRST + i.

@@ -14,12 +14,12 @@ import pytest
 
 import jaxdec
 from jaxdec import data
+from jaxdec.config import factories
 from jaxdec.data.indexed import Arrays, check_partition, examples
 from jaxdec.data.parallel_text.buckets import BucketedNodeBatches
 from jaxdec.data.parallel_text.sentence_pairs import SentencePairs, Texts
 from jaxdec.data.sources import UserData
 from jaxdec.errors import ConfigError
-from jaxdec.training.configuration import factories
 from tests.support.row_uses import ROWS, count_uses
 
 RESHUFFLED = {"partition": "reshuffled"}

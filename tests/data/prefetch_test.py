@@ -22,15 +22,15 @@ from PIL import Image
 import jaxdec
 from configs import imagenet_decentlam
 from jaxdec import data
+from jaxdec.config import factories
 from jaxdec.data import indexed, prefetch, sources
 from jaxdec.data.dataset import StepsPlan
 from jaxdec.data.prefetch import Budget
 from jaxdec.data.vision import imagenet, images
 from jaxdec.errors import ConfigError
+from jaxdec.run import reading
+from jaxdec.run.tasks.builtin import make_task
 from jaxdec.tools.launch import local
-from jaxdec.training import reading
-from jaxdec.training.configuration import factories
-from jaxdec.training.tasks.builtin import make_task
 from tests.support import cluster, runs
 
 pytestmark = pytest.mark.oldest

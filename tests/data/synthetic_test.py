@@ -10,13 +10,12 @@ import pytest
 import jaxdec
 from configs import small_batches
 from jaxdec import data
+from jaxdec.config import factories, serialization, task
 from jaxdec.data import synthetic
 from jaxdec.data.parallel_text.sentence_pairs import END
 from jaxdec.errors import ConfigError
-from jaxdec.trainer import train_and_evaluate
-from jaxdec.training.build import build
-from jaxdec.training.configuration import factories, serialization
-from jaxdec.training.tasks import task
+from jaxdec.run.build import build
+from jaxdec.trainer.trainer import train_and_evaluate
 
 
 def config_of(name, **fields):

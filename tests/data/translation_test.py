@@ -20,8 +20,8 @@ from jaxdec.data.parallel_text.sentence_pairs import HeldOutPairs
 from jaxdec.data.parallel_text.translation import BEGIN, END, PAD, SentencePairs, Texts
 from jaxdec.data.vision import records
 from jaxdec.models import transformer
+from jaxdec.run.tasks import decoding
 from jaxdec.tools import data as command
-from jaxdec.training.tasks import decoding
 from tests.support import runs
 
 NOUNS = ["Hund", "Vogel", "Baum", "Nachbar", "Lehrer", "Apfel", "Brief", "Garten", "Schlüssel"]

@@ -9,7 +9,7 @@ import pytest
 import safetensors.numpy
 
 import jaxdec
-from jaxdec.training.checkpointing import array_names, stored
+from jaxdec.workdir import array_names, stored
 from tests import ROOT
 from tests.programs.separate_disks import arrays_in
 from tests.references import few_bits as few_bits_reference

@@ -17,17 +17,17 @@ import numpy as np
 import pytest
 
 from configs import quickstart
+from jaxdec.config.settings import resolve
+from jaxdec.config.validate import validate
 from jaxdec.distributed import control_sockets, heartbeat
 from jaxdec.distributed.control_sockets import Watch, meet
 from jaxdec.distributed.hosts import Job, find
 from jaxdec.errors import ConfigError, HostsError, TrainingInterruptedError
-from jaxdec.tools.runtime.profile import load
-from jaxdec.trainer import train_and_evaluate
-from jaxdec.training.build import build
-from jaxdec.training.checkpointing import stored
-from jaxdec.training.configuration.settings import resolve
-from jaxdec.training.configuration.validate import validate
-from jaxdec.training.reporting.metrics import RunLog
+from jaxdec.loop.reporting.metrics import RunLog
+from jaxdec.planning.runtime.profile import load
+from jaxdec.run.build import build
+from jaxdec.trainer.trainer import train_and_evaluate
+from jaxdec.workdir import stored
 from tests.support import runs
 from tests.support.launcher_variables import OPEN_MPI, SLURM
 from tests.support.loopback_hosts import FIELDS, HostPair, control_wires, free_port, meet_all
@@ -116,7 +116,7 @@ def test_two_processes_are_the_same_run_as_one(alone, together):
     assert not list(together.rglob("*.partial"))
 
 
-@pytest.mark.weekly(reason="checkpointing/workdir_test.py does this on one process")
+@pytest.mark.weekly(reason="workdir/workdir_test.py does this on one process")
 @pytest.mark.release
 @pytest.mark.hosts
 def test_two_processes_fall_back_from_a_damaged_checkpoint(alone, together, tmp_path):
@@ -219,7 +219,7 @@ def test_a_process_prefers_its_own_error(tmp_path):
     assert [process.returncode for process in processes] == [2, 2]
 
 
-@pytest.mark.weekly(reason="tools/runtime_test.py calibrates processes too")
+@pytest.mark.weekly(reason="planning/runtime_test.py calibrates processes too")
 @pytest.mark.hosts
 def test_links_between_processes_are_calibrated(tmp_path):
     ends = HostPair(tmp_path / "profile.json", "calibrate", "out").end()

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from jaxdec.training.checkpointing import stored
+from jaxdec.workdir import stored
 from tests import ROOT
 from tests.support import gpus
 

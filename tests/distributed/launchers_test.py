@@ -15,7 +15,7 @@ from jaxdec.distributed import launchers, startup
 from jaxdec.distributed.hosts import Job, find
 from jaxdec.distributed.launchers import first_host
 from jaxdec.errors import ConfigError, HostsError
-from jaxdec.trainer import train_and_evaluate
+from jaxdec.trainer.trainer import train_and_evaluate
 from tests import ROOT
 from tests.support.launcher_variables import OPEN_MPI, SLURM
 

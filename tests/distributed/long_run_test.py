@@ -11,7 +11,7 @@ import pytest
 
 import jaxdec
 from jaxdec.distributed import hosts
-from jaxdec.training.checkpointing import stored
+from jaxdec.workdir import stored
 from tests import ROOT
 from tests.support import runs
 from tests.support.cluster import Cluster
@@ -77,7 +77,7 @@ def test_an_eventful_run_uses_each_row_once_and_reaches_the_same_loss(tmp_path):
 
 RESTORES = """
 import jaxdec, numpy as np
-from jaxdec.training.checkpointing.stored_arrays import StoredArray
+from jaxdec.workdir.stored_arrays import StoredArray
 
 def fit(name, rate, **fields):
     rows = np.random.default_rng(0).normal(size=(24, 8)).astype("f")

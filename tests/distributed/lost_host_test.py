@@ -13,8 +13,8 @@ from rich.console import Console
 
 from jaxdec.distributed import control_sockets, job_file, launchers
 from jaxdec.errors import ConfigError
-from jaxdec.training.identity import consistency
-from jaxdec.training.reporting import metrics
+from jaxdec.loop.identity import consistency
+from jaxdec.loop.reporting import metrics
 from tests.support import runs
 from tests.support.loopback_hosts import control_wires, free_port
 from tests.support.waiting import wait_until
@@ -24,7 +24,7 @@ import os, jax
 from jaxdec.distributed import control_sockets, script
 from jaxdec.errors import ConfigError
 from jaxdec.tools import command
-from jaxdec.training.console import screen
+from jaxdec.console import screen
 jax.distributed.is_initialized = lambda: True
 reader, writer = os.pipe()
 os.close(reader)

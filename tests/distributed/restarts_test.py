@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 import jaxdec
-from jaxdec.training.checkpointing import stored
-from jaxdec.training.reporting.metrics import read_records
+from jaxdec.loop.reporting.metrics import read_records
+from jaxdec.workdir import stored
 from tests import ROOT
 from tests.programs.counted_uses import BATCH
 from tests.support import seeds

@@ -8,8 +8,8 @@ import signal
 import pytest
 
 import jaxdec
-from jaxdec.training.checkpointing import stored
-from jaxdec.training.reporting.metrics import read_records
+from jaxdec.loop.reporting.metrics import read_records
+from jaxdec.workdir import stored
 from tests.programs import placements
 from tests.support import runs, tiny_llama
 from tests.support.cluster import NETWORK, ROOT, Cluster, until
@@ -115,7 +115,7 @@ def test_an_mpi_job_fails_if_a_process_is_killed_after_training(cluster, tmp_pat
 
 PREEMPT_LAST_HOST = """
 import jax, signal
-from jaxdec.training.reporting.metrics import RunLog
+from jaxdec.loop.reporting.metrics import RunLog
 if 0 < jax.process_index() == jax.process_count() - 1:
     RunLog.advance = lambda *_: signal.raise_signal(signal.SIGTERM)
 result ="""

@@ -12,7 +12,7 @@ from tests.support import runs
 # Process 1 reports three times the seconds of process 0.
 TRAIN = """
 import sys, jax, jaxdec, numpy as np, optax
-from jaxdec.training import balance
+from jaxdec.run import balance
 
 jaxdec.initialize()
 measure, seconds = balance.microbatch_seconds, 1 + 2 * jax.process_index()

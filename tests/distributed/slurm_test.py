@@ -12,9 +12,9 @@ import pytest
 
 from jaxdec.data import huggingface
 from jaxdec.errors import ConfigError
-from jaxdec.tools.compare import rows
+from jaxdec.loop.reporting.metrics import read_records
+from jaxdec.studies import rows
 from jaxdec.tools.launch import job_files
-from jaxdec.training.reporting.metrics import read_records
 from tests import STARTUP
 from tests.support import runs, slurm
 from tests.support.cluster import Cluster, require, until
@@ -223,7 +223,7 @@ def sweep(add):
 """
 
 
-@pytest.mark.weekly(reason="tools/sweep_test.py runs sweeps as jobs, and prints them for Slurm")
+@pytest.mark.weekly(reason="studies/sweep_test.py runs sweeps as jobs, and prints them for Slurm")
 @pytest.mark.release
 @pytest.mark.parametrize("engine", ["spmd", "host"])
 def test_a_sweep_gives_the_simulated_table_and_repeats_no_run(

@@ -13,8 +13,8 @@ import pytest
 import safetensors.numpy
 
 import jaxdec
-from jaxdec.training.checkpointing import array_names, stored
-from jaxdec.training.reporting.metrics import read_records
+from jaxdec.loop.reporting.metrics import read_records
+from jaxdec.workdir import array_names, stored
 from tests import ROOT
 from tests.programs.separate_disks import arrays_in
 from tests.support import runs, seeds

@@ -11,12 +11,11 @@ from flax import nnx
 
 import jaxdec
 from configs import _tiny, adpsgd_imagenet
-from jaxdec import trainer
 from jaxdec.engines.asynchronous import host_state, trace
+from jaxdec.run.build import build
 from jaxdec.tools import replay
-from jaxdec.training import arguments
-from jaxdec.training.build import build
-from jaxdec.training.checkpointing import stored
+from jaxdec.trainer import arguments, trainer
+from jaxdec.workdir import stored
 from tests import ON_GPUS
 from tests.support import gpus, mpi_jobs, runs
 from tests.support.card import Card

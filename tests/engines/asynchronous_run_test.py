@@ -16,18 +16,18 @@ import pytest
 
 import jaxdec
 from jaxdec import models
+from jaxdec.config.validate import validate
 from jaxdec.engines import node
 from jaxdec.engines.asynchronous import build, runner, shardings, trace, trainer
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.replica import Event, Events
 from jaxdec.engines.asynchronous.worker import Cuts, Tickets
 from jaxdec.errors import ConfigError, TrainingDivergedError, TrainingInterruptedError
+from jaxdec.loop.reporting.metrics import RunLog
+from jaxdec.run.build import build as build_run
 from jaxdec.tools import replay
 from jaxdec.topology import pairs as graph
-from jaxdec.trainer import evaluate_checkpoint, train_and_evaluate
-from jaxdec.training.build import build as build_run
-from jaxdec.training.configuration.validate import validate
-from jaxdec.training.reporting.metrics import RunLog
+from jaxdec.trainer.trainer import evaluate_checkpoint, train_and_evaluate
 from tests.support import runs
 from tests.support.asynchronous_configs import SGD, STEPS, WORKERS, asynchronous_config
 from tests.support.asynchronous_workers import make_replicas, make_workers, summed

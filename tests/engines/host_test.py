@@ -15,9 +15,9 @@ from jaxdec.engines.host import buckets
 from jaxdec.engines.host.rounds import Rounds
 from jaxdec.engines.host.steps import GossipStepper
 from jaxdec.errors import ConfigError
-from jaxdec.trainer import train_and_evaluate
-from jaxdec.training import build as run
-from jaxdec.training.checkpointing.stored import StoredState
+from jaxdec.run import build as run
+from jaxdec.trainer.trainer import train_and_evaluate
+from jaxdec.workdir.stored import StoredState
 from tests.programs import host_runs
 from tests.support import runs
 from tests.support.host_jobs import check_buckets, start, trainer

@@ -3,8 +3,8 @@
 import pytest
 
 from jaxdec.errors import CheckpointError
-from jaxdec.training.checkpointing import per_node
-from jaxdec.training.checkpointing.per_node import Manifest, Part
+from jaxdec.workdir import per_node
+from jaxdec.workdir.per_node import Manifest, Part
 
 
 def parts(step, finished, unfinished=(), *, nodes=3, generation=1):

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 import jaxdec
-from jaxdec.training.checkpointing import per_node
-from jaxdec.training.reporting.metrics import read_records
+from jaxdec.loop.reporting.metrics import read_records
+from jaxdec.workdir import per_node
 from tests.programs.outages import MODEL
 from tests.support.cluster import HOME, ROOT, Cluster, until
 

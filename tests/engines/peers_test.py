@@ -20,6 +20,7 @@ import jaxdec
 from experiments.peers import node as study
 from experiments.peers import trial
 from experiments.peers.trial import journal
+from jaxdec.config.validate import validate
 from jaxdec.data import split
 from jaxdec.data.dataset import NodeBatches
 from jaxdec.data.indexed import Arrays
@@ -29,8 +30,7 @@ from jaxdec.errors import ConfigError, TrainingInterruptedError
 from jaxdec.peers import invitation
 from jaxdec.peers.plan import Plan
 from jaxdec.peers.records import Record, Speed, Timing, Tuning
-from jaxdec.training import schedules
-from jaxdec.training.configuration.validate import validate
+from jaxdec.run import schedules
 from tests.peers.conftest import HERE, hub  # noqa: F401
 from tests.programs import peer as program
 from tests.programs.peer import B1, B2

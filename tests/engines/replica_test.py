@@ -24,10 +24,10 @@ from jaxdec.engines.peers import (
 from jaxdec.errors import CheckpointError, ConfigError, TrainingInterruptedError
 from jaxdec.peers import PROTOCOL, dense
 from jaxdec.peers.learner import OuterStep
-from jaxdec.tools.audit import audit, report, targets
-from jaxdec.training import device_memory
-from jaxdec.training.build import build, model_of
-from jaxdec.training.checkpointing import streaming
+from jaxdec.planning.audit import audit, report, targets
+from jaxdec.run import device_memory
+from jaxdec.run.build import build, model_of
+from jaxdec.workdir import streaming
 from tests.support import runs
 from tests.support.cluster import until
 from tests.support.peer_replicas import MOMENTUM, RATE, ROWS, copies, flat, loss, model, replica_of

@@ -13,13 +13,13 @@ from flax import nnx
 
 import jaxdec
 from configs import adpsgd_imagenet
+from jaxdec.config.validate import validate
 from jaxdec.engines.asynchronous import build, shardings, trace, trainer
 from jaxdec.engines.asynchronous.replica import Events
 from jaxdec.engines.asynchronous.worker import Tickets
 from jaxdec.engines.mpi import result as mpi_result
-from jaxdec.training import arguments
-from jaxdec.training.configuration.validate import validate
-from jaxdec.training.processes import JAX_PROCESSES
+from jaxdec.run.processes import JAX_PROCESSES
+from jaxdec.trainer import arguments
 from tests import ROOT
 from tests.support import runs
 from tests.support.asynchronous_workers import make_replicas, make_workers

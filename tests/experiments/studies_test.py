@@ -17,7 +17,8 @@ from experiments.small_runs import plain, problem, with_jaxdec
 from experiments.throughput import simulated
 from experiments.worth import rows, search, tasks
 from jaxdec.algorithms import outer_rates
-from jaxdec.tools import sweep, token_cost
+from jaxdec.planning import token_cost
+from jaxdec.tools import sweep
 from tests.support import runs
 
 FOLDER = pathlib.Path(studies.__file__).parent
@@ -145,7 +146,7 @@ def test_a_run_of_the_study_of_worth_is_the_recipe_with_its_flags(tmp_path, monk
     config.update(nodes=2, steps=40, seed=1, local_steps=8)
     config.outer.update(momentum=0.5, delay=4)  # 1.9 uploads of 2.1 steps.
     config.algorithm.learning_rate, config.schedule.warmup_steps = 0.01, 10
-    expected = jaxdec.trainer.train_and_evaluate(config, tmp_path / "run")["eval/loss"]
+    expected = jaxdec.trainer.trainer.train_and_evaluate(config, tmp_path / "run")["eval/loss"]
     assert [x.loss for x in search.recorded()] == [pytest.approx(expected, rel=1e-3)]
 
 

@@ -7,7 +7,7 @@ import pytest
 
 import jaxdec
 from jaxdec.algorithms.averaging import mean_gradients
-from jaxdec.tools.audit import analyze, targets
+from jaxdec.planning.audit import analyze, targets
 
 SHAPES = [(), (1,), (0, 4), (7,), (5, 3), (3, 8), (64, 128)]
 

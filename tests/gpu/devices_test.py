@@ -13,7 +13,7 @@ from flax import nnx
 import jaxdec
 from jaxdec.distributed.gpus import MEMORY_VARIABLES
 from jaxdec.errors import ConfigError
-from jaxdec.training import device_memory
+from jaxdec.run import device_memory
 from tests.programs import moving_run
 from tests.support import gpus
 

@@ -15,7 +15,7 @@ from flax import nnx
 import jaxdec
 from jaxdec.errors import ConfigError
 from jaxdec.models import Stateful, take_apart
-from jaxdec.training.tasks.objective import objective
+from jaxdec.run.tasks.objective import objective
 
 X = np.float32([[4, 4], [6, 6]])
 

@@ -13,7 +13,7 @@ from scipy import special
 import jaxdec
 from jaxdec.algorithms.blocks import decay_mask
 from jaxdec.models import Gpt, attention
-from jaxdec.training.tasks import chunked, classification
+from jaxdec.run.tasks import chunked, classification
 from tests.support.compilation import compiled
 
 LLAMA = dict(style="llama", kv_heads=2, mlp=24, rope_base=50.0, tie_embeddings=False)

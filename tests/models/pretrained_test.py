@@ -15,8 +15,8 @@ import jaxdec
 from jaxdec.data.chats import packing
 from jaxdec.data.chats.chat_tokenizer import Tokens
 from jaxdec.errors import ConfigError
+from jaxdec.loop.results import model_files
 from jaxdec.models import Gpt, attention, blocked_attention, from_pretrained, lora, take_apart
-from jaxdec.training.results import model_files
 from jaxdec.xla.jaxprs import jaxprs_of
 from tests.support import tiny_llama
 

@@ -14,7 +14,7 @@ from flax import nnx
 from jaxdec.data.parallel_text.packed_pairs import Packer
 from jaxdec.data.parallel_text.translation import BEGIN, END, PAD, SentencePairs, Texts
 from jaxdec.models.transformer import Transformer, sinusoids
-from jaxdec.training.tasks import classification, decoding
+from jaxdec.run.tasks import classification, decoding
 from tests.support import execution_modes
 
 CLASSES = 13

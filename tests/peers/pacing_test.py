@@ -7,11 +7,11 @@ import pytest
 
 import jaxdec
 from jaxdec.algorithms import outer_rates
+from jaxdec.config import automatic
 from jaxdec.errors import ConfigError
 from jaxdec.peers import pacing
 from jaxdec.peers.dense import Codec
 from jaxdec.peers.records import Speed
-from jaxdec.training.configuration import automatic
 from tests.peers.simulation.world import World
 from tests.support import runs
 from tests.support.simulated_peers import ENDLESS, MODEL, kinds, simulated, step_of

@@ -10,7 +10,7 @@ import time
 import numpy as np
 
 import jaxdec
-from jaxdec.training.reporting.metrics import RunLog
+from jaxdec.loop.reporting.metrics import RunLog
 
 BATCH = 12
 

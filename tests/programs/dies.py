@@ -6,7 +6,7 @@ import time
 
 from jaxdec import __main__
 from jaxdec.distributed import world
-from jaxdec.training import experiment
+from jaxdec.trainer import experiment
 
 build = experiment.build
 

@@ -9,8 +9,8 @@ import signal
 import sys
 
 from jaxdec import cli
-from jaxdec.training.checkpointing.checkpoint import Checkpoints
-from jaxdec.training.loop import step_loop
+from jaxdec.loop import step_loop
+from jaxdec.workdir.checkpoint import Checkpoints
 
 loader, save = step_loop.loader, Checkpoints.save
 

@@ -8,7 +8,7 @@ import pytest
 
 import jaxdec
 from jaxdec.errors import ConfigError
-from jaxdec.training import device_memory
+from jaxdec.run import device_memory
 
 
 def fit(temporary, frozen=0.0):

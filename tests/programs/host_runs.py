@@ -6,7 +6,7 @@ import sys
 
 from configs import quickstart
 from jaxdec.distributed import world
-from jaxdec.trainer import train_and_evaluate
+from jaxdec.trainer.trainer import train_and_evaluate
 
 NODES, STEPS = 4, 20
 RUNS = {

@@ -13,8 +13,8 @@ import numpy as np
 import jaxdec
 from jaxdec.distributed import transport
 from jaxdec.errors import CheckpointError
-from jaxdec.training.checkpointing.checkpoint import Checkpoints
-from jaxdec.training.loop.store import Store
+from jaxdec.loop.store import Store
+from jaxdec.workdir.checkpoint import Checkpoints
 from tests.programs.mpi_features import MODEL, X, fit, loss
 
 

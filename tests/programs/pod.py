@@ -14,7 +14,7 @@ import optax
 
 import jaxdec
 from jaxdec.distributed import control_sockets
-from jaxdec.training.loop import divergence
+from jaxdec.loop import divergence
 
 
 def cut():

@@ -13,13 +13,13 @@ import numpy as np
 import pytest
 
 import jaxdec
-from jaxdec import trainer
 from jaxdec.distributed import hosts
 from jaxdec.errors import ConfigError
+from jaxdec.loop.callbacks import KeepBest
+from jaxdec.run.build import build
 from jaxdec.tools import check_disks
-from jaxdec.training.build import build
-from jaxdec.training.callbacks import KeepBest
-from jaxdec.training.checkpointing import array_names, first_host, stored
+from jaxdec.trainer import trainer
+from jaxdec.workdir import array_names, first_host, stored
 from tests.support import tiny_llama
 
 ROWS = np.random.default_rng(0).normal(size=(32, 8)).astype("f")

@@ -14,6 +14,6 @@ if not os.environ.get("TEST_WITH_DEFAULTS"):
 
 if not os.environ.get("TEST_DRAWS_PLOTS"):
     # The whole module is replaced, so that matplotlib is not even imported.
-    sys.modules["jaxdec.training.reporting.plots"] = types.SimpleNamespace(
+    sys.modules["jaxdec.loop.reporting.plots"] = types.SimpleNamespace(
         save=lambda *_: None, save_run=lambda *_: None
     )

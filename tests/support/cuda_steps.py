@@ -6,8 +6,8 @@ import numpy as np
 import optax
 import pytest
 
-from jaxdec.tools.audit import build_for
-from jaxdec.training import arguments
+from jaxdec.planning.audit import build_for
+from jaxdec.trainer import arguments
 
 WIDTH, LAYERS = 2048, 6
 WEIGHTS = [np.zeros((WIDTH, WIDTH), np.float32)] * LAYERS

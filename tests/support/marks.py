@@ -17,7 +17,7 @@ CORE = (
     "tests/nodes_",
     "tests/replicas_",
     "tests/topology/",
-    "tests/fit/",
+    "tests/trainer/",
     "tests/xla/",
 )
 # These parts rarely change, so CI runs only their fast tests and those marked `in_ci`.
@@ -25,9 +25,12 @@ STABLE = (
     "tests/engines/peers_",
     "tests/experiments/",
     "tests/peers/",
-    "tests/fit/finetune_",
+    "tests/trainer/finetune_",
 )
-SLOW_DOCTESTS = "jaxdec/models/", "jaxdec/tools/", "jaxdec/training/"
+SLOW_DOCTESTS = tuple(
+    f"jaxdec/{name}/"
+    for name in ("config", "loop", "models", "planning", "run", "studies", "tools", "workdir")
+)
 
 
 def apply_by_path(test):

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from jaxdec import topology
-from jaxdec.training import arguments
-from jaxdec.training.build import build
+from jaxdec.run.build import build
+from jaxdec.trainer import arguments
 from tests.support import methods
 from tests.support.methods import (
     NODES,

@@ -4,13 +4,13 @@ import jax.numpy as jnp
 import numpy as np
 
 import jaxdec
+from jaxdec.config.task import Task
 from jaxdec.engines.peers import (
     kinds,
     states,
 )
 from jaxdec.peers import PROTOCOL
-from jaxdec.training.build import build
-from jaxdec.training.tasks.task import Task
+from jaxdec.run.build import build
 
 RATE, MOMENTUM = 0.8, 0.5
 ROWS = {"x": np.linspace(1, 2, 16, dtype="f")}

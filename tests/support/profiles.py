@@ -3,8 +3,8 @@
 import json
 
 from configs import quickstart
-from jaxdec.tools.runtime import options
-from jaxdec.tools.runtime.profile import load
+from jaxdec.planning.runtime import options
+from jaxdec.planning.runtime.profile import load
 
 PROFILE = {
     "version": 1,

@@ -6,7 +6,7 @@ from unittest import mock
 import numpy as np
 
 import jaxdec
-from jaxdec.training.loop.reporter import Reporter
+from jaxdec.loop.reporter import Reporter
 
 ROWS = 420
 

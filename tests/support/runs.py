@@ -43,7 +43,7 @@ def call(*words: str) -> Done:
         flagsaver.flagsaver(),
         mock.patch.object(sys, "argv", ["jaxdec", *map(str, words)]),
         mock.patch.object(sys, "path", [*sys.path]),
-        mock.patch("jaxdec.training.tasks.own_imports.is_command"),
+        mock.patch("jaxdec.config.own_imports.is_command"),
         contextlib.redirect_stdout(out),
         contextlib.redirect_stderr(err),
     ):

@@ -9,9 +9,9 @@ import jax
 import numpy as np
 import pytest
 
-from jaxdec.tools import token_cost
-from jaxdec.tools.runtime import spmd
-from jaxdec.training.train_step import TrainStep
+from jaxdec.planning import token_cost
+from jaxdec.planning.runtime import spmd
+from jaxdec.run.train_step import TrainStep
 from jaxdec.xla import late_gather, streams
 from tests.support import runs
 

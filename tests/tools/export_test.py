@@ -13,7 +13,7 @@ from configs import quickstart
 from jaxdec import data, models
 from jaxdec.models.pure import arrays
 from jaxdec.tools import export
-from jaxdec.trainer import train_and_evaluate
+from jaxdec.trainer.trainer import train_and_evaluate
 from tests.support import runs
 
 

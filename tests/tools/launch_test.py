@@ -15,10 +15,10 @@ import pytest
 import yaml
 
 from configs import quickstart
+from jaxdec.config import recipes
+from jaxdec.run.build import build
 from jaxdec.tools import check as pod_check
 from jaxdec.tools.launch import job_files, local
-from jaxdec.training.build import build
-from jaxdec.training.configuration import recipes
 from jaxdec.xla import compiler
 from tests import ROOT
 from tests.support import runs

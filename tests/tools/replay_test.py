@@ -9,7 +9,7 @@ import pytest
 
 from jaxdec.engines.asynchronous import trace
 from jaxdec.tools import replay
-from jaxdec.trainer import train_and_evaluate
+from jaxdec.trainer.trainer import train_and_evaluate
 from tests.support.asynchronous_configs import SGD, asynchronous_config
 
 CPU, GPU = trace.Machine("cpu", "Xeon", "0.10.2"), trace.Machine("gpu", "H100", "0.10.2")

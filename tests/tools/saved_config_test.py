@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 import jaxdec
+from jaxdec.config import trust
 from jaxdec.errors import ConfigError
-from jaxdec.training.checkpointing import workdir
-from jaxdec.training.tasks import trust
+from jaxdec.workdir import workdir
 from tests.support import runs
 
 pytestmark = pytest.mark.slow

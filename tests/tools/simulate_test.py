@@ -21,7 +21,7 @@ from jaxdec.runtime_model.compute import Compute
 from jaxdec.runtime_model.network import Link, Network
 from jaxdec.tools import replay
 from jaxdec.topology import pairs as graph
-from jaxdec.trainer import simulate, train_and_evaluate
+from jaxdec.trainer.trainer import simulate, train_and_evaluate
 from tests.references import algorithms as reference
 from tests.support import runs
 from tests.support.asynchronous_configs import SGD, asynchronous_config

@@ -12,16 +12,16 @@ import jax
 import pytest
 
 from configs import gpt2_small, quickstart
+from jaxdec.config import spanning, variants
+from jaxdec.config.completion import changed
+from jaxdec.config.validate import validate
 from jaxdec.distributed import autotuning, hosts
 from jaxdec.errors import ConfigError
-from jaxdec.tools import verdict
-from jaxdec.tools.audit import build_for, fitted, targets
+from jaxdec.planning import verdict
+from jaxdec.planning.audit import build_for, fitted, targets
+from jaxdec.planning.runtime import profile
 from jaxdec.tools.launch import job_shape
-from jaxdec.tools.runtime import profile
-from jaxdec.tools.runtime.plan import for_config
-from jaxdec.training.configuration import spanning, variants
-from jaxdec.training.configuration.completion import changed
-from jaxdec.training.configuration.validate import validate
+from jaxdec.tools.plan import for_config
 from tests.support import runs
 from tests.support.cluster import ROOT
 

@@ -10,8 +10,8 @@ import pytest
 import jaxdec
 from jaxdec import topology
 from jaxdec.errors import ConfigError
+from jaxdec.loop.reporting import plots
 from jaxdec.topology import core
-from jaxdec.training.reporting import plots
 
 SPARSE = {
     *("alternating_exponential_ring", "equi_dynamic", "equi_static", "exponential"),

@@ -40,7 +40,7 @@ def test_a_node_stays_on_one_gpu_host_if_it_fits(host_of_device, sizes, expected
 TWO_SLICES = """
 from jax.experimental import topologies
 from jaxdec import nodes
-from jaxdec.tools.audit import targets
+from jaxdec.planning.audit import targets
 
 targets.find("tpu:v5e:4x4")  # keeps libtpu from looking for a metadata server
 devices = topologies.get_topology_desc("v5e:4x4", "tpu", num_slices=2).devices
@@ -65,7 +65,7 @@ def test_a_node_stays_on_one_tpu_host_or_slice_if_it_fits():
 EVERY_SIZE = """
 import itertools
 from jaxdec import nodes
-from jaxdec.tools.audit import targets
+from jaxdec.planning.audit import targets
 
 SLICES = {
     "v5e": ("2x2", "2x4", "4x4", "4x8"),

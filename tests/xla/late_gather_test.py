@@ -8,8 +8,8 @@ import pytest
 from jax import lax
 
 import jaxdec
-from jaxdec.training import arguments
-from jaxdec.training.build import build
+from jaxdec.run.build import build
+from jaxdec.trainer import arguments
 from tests.support.cluster import ROOT, Cluster
 
 pytestmark = pytest.mark.oldest

@@ -11,7 +11,7 @@ from jax.extend import core
 
 import jaxdec
 from configs import quickstart
-from jaxdec.training.build import build
+from jaxdec.run.build import build
 from jaxdec.xla import compiler, overlap
 from jaxdec.xla.jaxprs import work_of
 

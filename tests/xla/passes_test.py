@@ -14,7 +14,7 @@ from jax.interpreters import ad, batching, mlir
 import jaxdec
 from jaxdec import nodes
 from jaxdec.errors import ConfigError
-from jaxdec.training import arguments
+from jaxdec.trainer import arguments
 from jaxdec.xla import compiler, cpu_rewrites, jaxprs, late_gather, overlap, passes, sequential
 from tests import ROOT
 

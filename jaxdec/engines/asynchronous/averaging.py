@@ -12,7 +12,7 @@ from jaxdec._typing import PyTree
 from jaxdec.engines import encoding
 from jaxdec.gossip import wire
 from jaxdec.gossip.packing import pack
-from jaxdec.training.optimizer import infinite_entries
+from jaxdec.run.optimizer import infinite_entries
 
 
 @dataclasses.dataclass(frozen=True)

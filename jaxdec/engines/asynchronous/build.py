@@ -11,6 +11,8 @@ import optax
 from jaxdec import data, errors, topology
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.keywords import STEP
+from jaxdec.config.communication import worker_options
+from jaxdec.config.settings import Settings
 from jaxdec.data import sources
 from jaxdec.data.streams import StreamEndedError
 from jaxdec.engines.asynchronous import shared_data
@@ -22,14 +24,12 @@ from jaxdec.engines.asynchronous.worker import Cuts, Endpoint, GradientRecord, W
 from jaxdec.engines.node import GradientFn, Model, update_keywords
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
-from jaxdec.training import schedules
-from jaxdec.training.configuration.communication import worker_options
-from jaxdec.training.configuration.settings import Settings
-from jaxdec.training.loop.run_context import RunContext
-from jaxdec.training.program import Program
-from jaxdec.training.reporting.throughput import WorkCounter
-from jaxdec.training.run_data import RunData
-from jaxdec.training.state import TrainState
+from jaxdec.loop.reporting.throughput import WorkCounter
+from jaxdec.loop.run_context import RunContext
+from jaxdec.run import schedules
+from jaxdec.run.program import Program
+from jaxdec.run.run_data import RunData
+from jaxdec.workdir.state import TrainState
 
 
 def replica(

@@ -8,12 +8,12 @@ import jax
 import numpy as np
 
 from jaxdec._typing import PyTree
+from jaxdec.distributed.placement import Placement
 from jaxdec.engines import node
-from jaxdec.training.evaluation.evaluate import Evaluation
-from jaxdec.training.loop.store import Note, Start, Store
-from jaxdec.training.placement import Placement
-from jaxdec.training.processes import Processes
-from jaxdec.training.tasks.objective import Objective
+from jaxdec.loop.store import Note, Start, Store
+from jaxdec.run.evaluation.evaluate import Evaluation
+from jaxdec.run.processes import Processes
+from jaxdec.run.tasks.objective import Objective
 from jaxdec.xla.platforms import host_device
 
 

@@ -35,11 +35,11 @@ from jaxdec.errors import (
     TrainingInterruptedError,
     print_warning,
 )
+from jaxdec.loop.reporting.throughput import Tally
+from jaxdec.loop.run_context import RunContext
 from jaxdec.topology import pairs as graph
-from jaxdec.training.checkpointing.checkpoint import Window
-from jaxdec.training.loop.run_context import RunContext
-from jaxdec.training.reporting.throughput import Tally
-from jaxdec.training.state import TrainState
+from jaxdec.workdir.checkpoint import Window
+from jaxdec.workdir.state import TrainState
 
 _CHANNEL = "async"
 HANG_WATCHDOGS = 10  # A device hangs if one program takes this many times `watchdog_seconds`.

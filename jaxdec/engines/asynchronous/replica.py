@@ -11,10 +11,10 @@ import jax
 import jax.numpy as jnp
 
 from jaxdec._typing import PyTree
+from jaxdec.config.factories import UPDATES
 from jaxdec.engines.asynchronous.averaging import PLAIN, FlatAverage, PairwiseAverage
 from jaxdec.engines.node import Model
 from jaxdec.errors import NotFiniteError
-from jaxdec.training.configuration.factories import UPDATES
 
 # (gradient, optimizer state, parameters, step[, count]) → (parameters, optimizer state).
 Update = Callable[..., tuple[PyTree, PyTree]]

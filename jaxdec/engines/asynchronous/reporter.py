@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from jaxdec.config import serialization
 from jaxdec.engines import node
 from jaxdec.engines.asynchronous import build, shared_data
 from jaxdec.engines.asynchronous.averaging_rate import AveragingRate
@@ -19,12 +20,11 @@ from jaxdec.engines.asynchronous.replica import KINDS, Cut, Events
 from jaxdec.engines.asynchronous.trace import Mark, Trace, Writer, digest
 from jaxdec.engines.asynchronous.worker import Counter, Cuts, GradientRecord
 from jaxdec.errors import TrainingInterruptedError
-from jaxdec.training.configuration import serialization
-from jaxdec.training.loop.reporter import Reporter, due
-from jaxdec.training.loop.run_context import RunContext
-from jaxdec.training.reporting.metrics import means_by_worker
-from jaxdec.training.reporting.throughput import Tally
-from jaxdec.training.state import TrainState
+from jaxdec.loop.reporter import Reporter, due
+from jaxdec.loop.reporting.metrics import means_by_worker
+from jaxdec.loop.reporting.throughput import Tally
+from jaxdec.loop.run_context import RunContext
+from jaxdec.workdir.state import TrainState
 
 _SETTLED_STEPS = 100  # Before this step, unequal shares may only reflect who started first.
 

@@ -7,8 +7,8 @@ from typing import Any, SupportsIndex
 from jaxdec.data import Batch, prefetch
 from jaxdec.data.dataset import NodeBatches, StepsPlan
 from jaxdec.errors import warn
-from jaxdec.training.checkpointing.checkpoint import Window
-from jaxdec.training.run_data import RunData
+from jaxdec.run.run_data import RunData
+from jaxdec.workdir.checkpoint import Window
 
 ROTATES = "rotates"  # The key under which a checkpoint records the result of `rotates`.
 UNEQUAL = 2.0  # A share of the gradients is far from 1/n if it differs by more than this factor.

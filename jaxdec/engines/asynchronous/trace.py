@@ -18,12 +18,12 @@ import numpy as np
 from ml_collections import ConfigDict
 
 from jaxdec import storage
+from jaxdec.config import serialization
 from jaxdec.engines.asynchronous.replica import Events
 from jaxdec.engines.node import Model
 from jaxdec.migration import runs as migration
 from jaxdec.models.adapters.base import is_key
 from jaxdec.storage import as_checkpoint_error
-from jaxdec.training.configuration import serialization
 
 
 @dataclasses.dataclass(frozen=True)

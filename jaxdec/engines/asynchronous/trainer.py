@@ -20,12 +20,12 @@ from jaxdec.engines.asynchronous.worker import (
     Tickets,
 )
 from jaxdec.engines.mpi import trainer as mpi
+from jaxdec.loop.callbacks import Callback
+from jaxdec.loop.lifecycle import start_run
+from jaxdec.loop.run_context import RunContext
+from jaxdec.loop.store import Store
+from jaxdec.run.run import Run
 from jaxdec.topology import pairs as graph
-from jaxdec.training.callbacks import Callback
-from jaxdec.training.loop.lifecycle import start_run
-from jaxdec.training.loop.run_context import RunContext
-from jaxdec.training.loop.store import Store
-from jaxdec.training.run import Run
 
 # Seconds that a neighbour may take to answer, unless `watchdog_seconds` is larger.
 DEADLINE = 60.0

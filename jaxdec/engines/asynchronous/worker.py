@@ -14,7 +14,7 @@ from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.replica import Cut, Replica, Snapshot
 from jaxdec.engines.node import Model
 from jaxdec.errors import NotFiniteError, PeerLostError
-from jaxdec.training.reporting.throughput import Tally
+from jaxdec.loop.reporting.throughput import Tally
 
 # (model, batch, number of the gradient) → (metrics, gradient, batch statistics).
 Gradient = Callable[[Model, PyTree, int], tuple[PyTree, PyTree, PyTree]]

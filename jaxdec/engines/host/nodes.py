@@ -18,16 +18,16 @@ from jax.sharding import Mesh
 
 from jaxdec import data
 from jaxdec._typing import PyTree
+from jaxdec.distributed.placement import REPLICATED
 from jaxdec.engines.host import steps
 from jaxdec.engines.host.exchange import Exchange
 from jaxdec.engines.host.rounds import Rounds
 from jaxdec.engines.host.stages import AXIS, StagedProgram
 from jaxdec.engines.node import Model, make_gradient_fn
-from jaxdec.training.placement import REPLICATED
-from jaxdec.training.program import Program
-from jaxdec.training.state import TrainState
-from jaxdec.training.step import make_node_step, shared_key
-from jaxdec.training.tasks.objective import WEIGHT
+from jaxdec.run.program import Program
+from jaxdec.run.step import make_node_step, shared_key
+from jaxdec.run.tasks.objective import WEIGHT
+from jaxdec.workdir.state import TrainState
 
 
 class BucketedNode:

@@ -15,9 +15,9 @@ from jaxdec.engines.host.exchange import Exchange
 from jaxdec.engines.host.nodes import Node
 from jaxdec.engines.node import host_state
 from jaxdec.errors import TrainingInterruptedError
-from jaxdec.training.loop.reporter import Reporter
-from jaxdec.training.loop.run_context import RunContext
-from jaxdec.training.state import TrainState
+from jaxdec.loop.reporter import Reporter
+from jaxdec.loop.run_context import RunContext
+from jaxdec.workdir.state import TrainState
 
 MAX_COPIES = 2  # Training waits if this many copies of the state have not been reported yet.
 

@@ -19,6 +19,7 @@ from jax.typing import ArrayLike
 from jaxdec import topology
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.averaging import divided_by_weight
+from jaxdec.config.settings import AlgorithmSettings, Settings
 from jaxdec.engines import encoding
 from jaxdec.engines.encoding import Weight
 from jaxdec.engines.host import buckets
@@ -28,10 +29,9 @@ from jaxdec.engines.host.exchange import Exchange
 from jaxdec.engines.host.rounds import Rounds
 from jaxdec.gossip import Delivered
 from jaxdec.gossip.packing import unravel
-from jaxdec.training.configuration.settings import AlgorithmSettings, Settings
-from jaxdec.training.optimizer import infinite_entries
-from jaxdec.training.program import Program
-from jaxdec.training.step import shared_key
+from jaxdec.run.optimizer import infinite_entries
+from jaxdec.run.program import Program
+from jaxdec.run.step import shared_key
 
 
 def _delivered(settings: Settings, delta: PyTree = None) -> Delivered:

@@ -17,13 +17,13 @@ from jaxdec.engines.mpi.checkpoints import NodeCheckpoints
 from jaxdec.engines.mpi.recovery import Snapshots
 from jaxdec.engines.node import host_state, take_model
 from jaxdec.errors import ConfigError, PeerTimeoutError
-from jaxdec.training.callbacks import Callback
-from jaxdec.training.loop.data_order import DataOrder
-from jaxdec.training.loop.reporter import Reporter
-from jaxdec.training.loop.run_context import RunContext
-from jaxdec.training.loop.store import Store
-from jaxdec.training.run import Run
-from jaxdec.training.run_traffic import Traffic
+from jaxdec.loop.callbacks import Callback
+from jaxdec.loop.data_order import DataOrder
+from jaxdec.loop.reporter import Reporter
+from jaxdec.loop.run_context import RunContext
+from jaxdec.loop.store import Store
+from jaxdec.run.run import Run
+from jaxdec.run.run_traffic import Traffic
 
 
 def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:

@@ -1,6 +1,6 @@
 """Writes and reads checkpoints with one MPI process per node.
 
-`jaxdec.training.checkpointing.per_node` describes the layout of the files.
+`jaxdec.workdir.per_node` describes the layout of the files.
 """
 
 import contextlib
@@ -19,11 +19,11 @@ from jaxdec.distributed.world import World
 from jaxdec.engines.mpi.disks import Disks
 from jaxdec.errors import CheckpointError
 from jaxdec.storage import as_checkpoint_error, retried
-from jaxdec.training.checkpointing import array_names, checksums, per_node, stored
-from jaxdec.training.checkpointing.checkpoint import Checkpoints, Window
-from jaxdec.training.checkpointing.per_node import Manifest, Part
-from jaxdec.training.checkpointing.stored_arrays import place
-from jaxdec.training.state import TrainState
+from jaxdec.workdir import array_names, checksums, per_node, stored
+from jaxdec.workdir.checkpoint import Checkpoints, Window
+from jaxdec.workdir.per_node import Manifest, Part
+from jaxdec.workdir.state import TrainState
+from jaxdec.workdir.stored_arrays import place
 
 
 class NodeCheckpoints(Checkpoints):

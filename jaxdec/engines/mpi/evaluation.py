@@ -12,10 +12,10 @@ import numpy as np
 from jaxdec import nodes
 from jaxdec._typing import PyTree
 from jaxdec.data.indexed import InOrder
+from jaxdec.distributed.placement import REPLICATED
 from jaxdec.distributed.world import World
-from jaxdec.training.evaluation.eval_batches import row_count
-from jaxdec.training.evaluation.evaluate import Evaluation, with_node_means
-from jaxdec.training.placement import REPLICATED
+from jaxdec.run.evaluation.eval_batches import row_count
+from jaxdec.run.evaluation.evaluate import Evaluation, with_node_means
 
 
 class MpiEvaluation(Evaluation):

@@ -6,7 +6,7 @@ from typing import Any
 
 from jaxdec.distributed.world import World
 from jaxdec.engines.mpi.evaluation import MpiEvaluation
-from jaxdec.training.processes import Processes
+from jaxdec.run.processes import Processes
 
 
 class MpiProcesses(Processes):

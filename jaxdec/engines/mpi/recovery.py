@@ -9,19 +9,19 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
+from jaxdec.config import elastic
+from jaxdec.config.settings import Settings, resolve
 from jaxdec.data.sources import UserData
 from jaxdec.distributed.world import World
 from jaxdec.engines.mpi.processes import MpiProcesses
 from jaxdec.errors import ConfigError, PeerLostError, print_warning
-from jaxdec.training.configuration import elastic
-from jaxdec.training.configuration.settings import Settings, resolve
-from jaxdec.training.loop.data_order import DataOrder, Position
-from jaxdec.training.loop.run_context import RunContext
-from jaxdec.training.reporting import scoring
-from jaxdec.training.reporting.callback_runner import CallbackRunner
-from jaxdec.training.reporting.metrics import RunLog
-from jaxdec.training.run import Run
-from jaxdec.training.state import TrainState
+from jaxdec.loop.data_order import DataOrder, Position
+from jaxdec.loop.reporting import scoring
+from jaxdec.loop.reporting.callback_runner import CallbackRunner
+from jaxdec.loop.reporting.metrics import RunLog
+from jaxdec.loop.run_context import RunContext
+from jaxdec.run.run import Run
+from jaxdec.workdir.state import TrainState
 
 T = TypeVar("T")
 

@@ -12,12 +12,12 @@ from jaxdec._arrays import tree_bytes
 from jaxdec.distributed.world import World
 from jaxdec.engines.mpi.checkpoints import find_latest
 from jaxdec.errors import CheckpointError, warn
-from jaxdec.training.checkpointing import array_names
-from jaxdec.training.checkpointing.stored import StoredState
-from jaxdec.training.evaluator import Evaluator
-from jaxdec.training.program import Program
-from jaxdec.training.results.collect import Model
-from jaxdec.training.state import TrainState
+from jaxdec.loop.results.collect import Model
+from jaxdec.run.evaluator import Evaluator
+from jaxdec.run.program import Program
+from jaxdec.workdir import array_names
+from jaxdec.workdir.state import TrainState
+from jaxdec.workdir.stored import StoredState
 
 
 def warn_if_too_large(program: Program, world: World) -> None:

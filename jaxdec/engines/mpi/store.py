@@ -12,13 +12,14 @@ from jaxdec.engines.mpi.disks import Disks
 from jaxdec.engines.mpi.recovery import Snapshots
 from jaxdec.engines.mpi.result import from_memory, from_workdir
 from jaxdec.errors import CheckpointError, ConfigError
-from jaxdec.training.checkpointing import best, frozen, restore, stored, workdir
-from jaxdec.training.checkpointing.checkpoint import InMemory
-from jaxdec.training.checkpointing.stored import Saved
-from jaxdec.training.loop.store import Note, Start, Store
-from jaxdec.training.results.collect import collect_result
-from jaxdec.training.results.result import Result
-from jaxdec.training.run import Run
+from jaxdec.loop.results.collect import collect_result
+from jaxdec.loop.results.result import Result
+from jaxdec.loop.resuming import frozen, restore
+from jaxdec.loop.store import Note, Start, Store
+from jaxdec.run.run import Run
+from jaxdec.workdir import best, stored, workdir
+from jaxdec.workdir.checkpoint import InMemory
+from jaxdec.workdir.stored import Saved
 
 
 class MpiStore(Store):

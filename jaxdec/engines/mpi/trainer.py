@@ -8,11 +8,11 @@ from jaxdec import storage
 from jaxdec.distributed.world import World
 from jaxdec.engines.mpi import recovery, result
 from jaxdec.engines.mpi.store import MpiStore
-from jaxdec.training.callbacks import Callback
-from jaxdec.training.loop.lifecycle import console_for, start_run
-from jaxdec.training.loop.run_context import RunContext
-from jaxdec.training.loop.store import Store
-from jaxdec.training.run import Run
+from jaxdec.loop.callbacks import Callback
+from jaxdec.loop.lifecycle import console_for, start_run
+from jaxdec.loop.run_context import RunContext
+from jaxdec.loop.store import Store
+from jaxdec.run.run import Run
 
 
 def train(

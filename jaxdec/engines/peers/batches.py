@@ -10,7 +10,7 @@ from jaxdec import data
 from jaxdec.data import prefetch, sources
 from jaxdec.data.dataset import NodeBatches, StepsPlan
 from jaxdec.errors import ConfigError
-from jaxdec.training.run_data import RunData
+from jaxdec.run.run_data import RunData
 
 _ENDLESS = sys.maxsize // 2**20  # A peer may take any number of steps.
 

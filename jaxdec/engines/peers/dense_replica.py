@@ -15,6 +15,7 @@ import optax
 
 from jaxdec._arrays import mapped_zeros
 from jaxdec.algorithms import outer_rates
+from jaxdec.distributed.placement import uncached_to_host
 from jaxdec.engines.peers import states
 from jaxdec.engines.peers.dense_fragment import DenseFragment
 from jaxdec.engines.peers.fragments import Span
@@ -22,8 +23,7 @@ from jaxdec.engines.peers.replica import Replica, part
 from jaxdec.peers import dense, messages
 from jaxdec.peers.learner import Encoded, OuterStep
 from jaxdec.peers.plan import Plan
-from jaxdec.training.placement import uncached_to_host
-from jaxdec.training.state import TrainState
+from jaxdec.workdir.state import TrainState
 
 COPIED_ENTRIES = 2**23  # At once. Each copy takes as much temporary memory on both sides.
 

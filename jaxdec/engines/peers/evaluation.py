@@ -7,10 +7,10 @@ import jax
 import numpy as np
 
 from jaxdec._typing import PyTree
+from jaxdec.distributed.placement import REPLICATED, uncached_to_host
 from jaxdec.models.adapters.base import is_key
-from jaxdec.training.evaluation.eval_batches import row_count
-from jaxdec.training.evaluation.evaluate import Evaluation
-from jaxdec.training.placement import REPLICATED, uncached_to_host
+from jaxdec.run.evaluation.eval_batches import row_count
+from jaxdec.run.evaluation.evaluate import Evaluation
 
 
 class PeerEvaluation(Evaluation):

@@ -5,6 +5,7 @@ from collections.abc import Callable
 import numpy as np
 
 from jaxdec import data
+from jaxdec.config.settings import Settings
 from jaxdec.engines.peers.dense_replica import DenseReplica
 from jaxdec.engines.peers.gossip_replica import GossipReplica
 from jaxdec.engines.peers.replica import Replica
@@ -12,9 +13,8 @@ from jaxdec.engines.peers.sparse_replica import SparseReplica
 from jaxdec.peers import PROTOCOL
 from jaxdec.peers.plan import Kind, Plan
 from jaxdec.peers.records import Tuning
-from jaxdec.training.configuration.settings import Settings
-from jaxdec.training.program import Program
-from jaxdec.training.state import TrainState
+from jaxdec.run.program import Program
+from jaxdec.workdir.state import TrainState
 
 _KINDS: dict[str, Kind] = {"diloco": "exact", "sparseloco": "sparse"}
 _REPLICAS: dict[Kind, Callable[..., Replica]] = {

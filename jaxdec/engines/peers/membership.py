@@ -8,7 +8,7 @@ from jaxdec import storage
 from jaxdec.errors import ConfigError, print_warning
 from jaxdec.peers import PROTOCOL, UNRECORDED_PROTOCOL, options, records
 from jaxdec.peers.peer import Peer
-from jaxdec.training.checkpointing import stored, workdir
+from jaxdec.workdir import stored, workdir
 
 FILE = "run.json"
 

@@ -11,13 +11,13 @@ from jaxdec import storage
 from jaxdec.engines.peers.evaluation import PeerEvaluation
 from jaxdec.engines.peers.replica import Replica
 from jaxdec.errors import print_warning
+from jaxdec.loop.reporter import Reporter, due
+from jaxdec.loop.run_context import RunContext
 from jaxdec.peers import options
 from jaxdec.peers.member import Member
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.records import Entry
 from jaxdec.storage import as_checkpoint_error
-from jaxdec.training.loop.reporter import Reporter, due
-from jaxdec.training.loop.run_context import RunContext
 
 JOURNAL = "rounds.jsonl"
 ABSENT_ENTRIES = 3  # A part of the data gets a warning if this many entries in a row lack it.

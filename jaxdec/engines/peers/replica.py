@@ -21,20 +21,20 @@ from jaxdec import data
 from jaxdec._arrays import weighted_mean
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import outer
+from jaxdec.distributed.placement import uncached_to_host
 from jaxdec.engines.peers import fragments, states
 from jaxdec.engines.peers.fragments import Span
+from jaxdec.loop.divergence import Failures, non_finite
+from jaxdec.loop.reporting.throughput import BatchClock, WorkCounter
 from jaxdec.models.adapters.base import is_key
 from jaxdec.peers import PROTOCOL, messages
 from jaxdec.peers.dense import checksum, chunks
 from jaxdec.peers.learner import PARTS, Arrays, Part
+from jaxdec.run.peer_step import lifted
+from jaxdec.run.program import Program
+from jaxdec.run.tasks.objective import WEIGHT
 from jaxdec.storage import as_checkpoint_error
-from jaxdec.training.loop.divergence import Failures, non_finite
-from jaxdec.training.peer_step import lifted
-from jaxdec.training.placement import uncached_to_host
-from jaxdec.training.program import Program
-from jaxdec.training.reporting.throughput import BatchClock, WorkCounter
-from jaxdec.training.state import TrainState
-from jaxdec.training.tasks.objective import WEIGHT
+from jaxdec.workdir.state import TrainState
 from jaxdec.xla import memory
 
 LARGE_BYTES = 10**8

@@ -15,8 +15,8 @@ from jaxdec.engines.peers.replica import Replica, part, sum_of_squares
 from jaxdec.gossip.sparse import Codec
 from jaxdec.peers.learner import Arrays
 from jaxdec.peers.records import MessageError
-from jaxdec.training.optimizer import infinite_entries
-from jaxdec.training.state import TrainState
+from jaxdec.run.optimizer import infinite_entries
+from jaxdec.workdir.state import TrainState
 
 
 class SparseReplica(Replica):

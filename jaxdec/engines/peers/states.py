@@ -13,9 +13,9 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.local_updates import FragmentState, LocalStepsState
 from jaxdec.algorithms.outer import RoundingState
-from jaxdec.training.placement import uncached_to_host
-from jaxdec.training.program import Program
-from jaxdec.training.state import TrainState
+from jaxdec.distributed.placement import uncached_to_host
+from jaxdec.run.program import Program
+from jaxdec.workdir.state import TrainState
 from jaxdec.xla.dispatch import Lifted
 
 

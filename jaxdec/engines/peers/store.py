@@ -10,13 +10,14 @@ from jaxdec._typing import PyTree
 from jaxdec.engines.peers import membership, states, terms
 from jaxdec.engines.peers.batches import examples_of
 from jaxdec.engines.peers.replica import LARGE_BYTES
+from jaxdec.loop.lifecycle import console_for
+from jaxdec.loop.resuming import restore
+from jaxdec.loop.store import Note, Start, Store
 from jaxdec.peers.peer import Peer
-from jaxdec.training.checkpointing import array_names, restore, workdir
-from jaxdec.training.checkpointing.checkpoint import Checkpoints
-from jaxdec.training.checkpointing.stored import Saved
-from jaxdec.training.loop.lifecycle import console_for
-from jaxdec.training.loop.store import Note, Start, Store
-from jaxdec.training.run import Run
+from jaxdec.run.run import Run
+from jaxdec.workdir import array_names, workdir
+from jaxdec.workdir.checkpoint import Checkpoints
+from jaxdec.workdir.stored import Saved
 
 
 class PeerStore(Store):

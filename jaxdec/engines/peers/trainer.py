@@ -23,19 +23,19 @@ from jaxdec.errors import (
     HostsError,
     TrainingInterruptedError,
 )
+from jaxdec.loop.callbacks import Callback
+from jaxdec.loop.lifecycle import start_run
+from jaxdec.loop.run_context import RunContext
+from jaxdec.loop.store import Store
 from jaxdec.peers import options
 from jaxdec.peers.member import Member
 from jaxdec.peers.messenger import LeavingError
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.rounds import Rounds
-from jaxdec.training import schedules
-from jaxdec.training.callbacks import Callback
-from jaxdec.training.checkpointing import workdir
-from jaxdec.training.loop.lifecycle import start_run
-from jaxdec.training.loop.run_context import RunContext
-from jaxdec.training.loop.store import Store
-from jaxdec.training.processes import Processes
-from jaxdec.training.run import Run
+from jaxdec.run import schedules
+from jaxdec.run.processes import Processes
+from jaxdec.run.run import Run
+from jaxdec.workdir import workdir
 
 LINGER_SECONDS = 120.0  # A peer with a hub of its own keeps it this long for the others' results.
 

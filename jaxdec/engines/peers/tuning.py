@@ -12,6 +12,8 @@ import numpy as np
 from ml_collections import ConfigDict
 from rich.filesize import decimal
 
+from jaxdec.config import automatic
+from jaxdec.config.settings import resolve
 from jaxdec.engines.peers import fragments, kinds, states
 from jaxdec.engines.peers.batches import batches_of
 from jaxdec.errors import print_warning
@@ -19,11 +21,9 @@ from jaxdec.peers import pacing, records, survey
 from jaxdec.peers.member import Member
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.records import Speed, Tuning
-from jaxdec.training.configuration import automatic
-from jaxdec.training.configuration.settings import resolve
-from jaxdec.training.program import Program
-from jaxdec.training.run import Run
-from jaxdec.training.run_data import RunData
+from jaxdec.run.program import Program
+from jaxdec.run.run import Run
+from jaxdec.run.run_data import RunData
 
 TIMED_STEPS = 3
 TERM = "tuning"  # The key of a `Tuning` in the terms of a run.

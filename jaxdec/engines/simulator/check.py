@@ -3,16 +3,16 @@
 from ml_collections import ConfigDict
 
 from jaxdec import algorithms
+from jaxdec.config import factories
+from jaxdec.config.factories import GOSSIPED_ONCE, as_config_error, make_topology
+from jaxdec.config.settings import AlgorithmSettings
+from jaxdec.config.validate import check_choice
 from jaxdec.engines.simulator import clock
 from jaxdec.engines.simulator.mailboxes import refuse
 from jaxdec.errors import ConfigError
 from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.runtime_model.network import hint_at_unit
 from jaxdec.topology import pairs as graph
-from jaxdec.training.configuration import factories
-from jaxdec.training.configuration.factories import GOSSIPED_ONCE, as_config_error, make_topology
-from jaxdec.training.configuration.settings import AlgorithmSettings
-from jaxdec.training.configuration.validate import check_choice
 
 
 def resolved(config: ConfigDict) -> ConfigDict:

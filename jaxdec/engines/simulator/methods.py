@@ -10,6 +10,8 @@ from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
+from jaxdec.config import factories
+from jaxdec.config.settings import AlgorithmSettings
 from jaxdec.engines.asynchronous import build, shardings, shared_data
 from jaxdec.engines.asynchronous.replica import Replica
 from jaxdec.engines.node import Model, make_gradient_fn, stacked
@@ -27,15 +29,13 @@ from jaxdec.engines.simulator.clock import GradientTimes, NicQueues, measured
 from jaxdec.engines.simulator.mailboxes import refuse
 from jaxdec.engines.simulator.statistics import gap, mixing, odds
 from jaxdec.engines.simulator.wait_free import WaitFree
+from jaxdec.run.build import build as build_run
+from jaxdec.run.program import Program
+from jaxdec.run.run import Run
 from jaxdec.runtime_model.compute import Compute
 from jaxdec.runtime_model.network import Link, Network
 from jaxdec.topology import pairs as graph
-from jaxdec.training.build import build as build_run
-from jaxdec.training.configuration import factories
-from jaxdec.training.configuration.settings import AlgorithmSettings
-from jaxdec.training.program import Program
-from jaxdec.training.run import Run
-from jaxdec.training.state import TrainState
+from jaxdec.workdir.state import TrainState
 
 
 @dataclasses.dataclass(frozen=True)

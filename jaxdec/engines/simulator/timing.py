@@ -9,7 +9,7 @@ from jaxdec import storage
 from jaxdec.engines.simulator import methods
 from jaxdec.engines.simulator.check import resolved
 from jaxdec.engines.simulator.statistics import Throughput
-from jaxdec.training.loop import introduction
+from jaxdec.loop import introduction
 
 
 def timed(config: ConfigDict, folder: storage.Path | None = None) -> dict[str, Any]:

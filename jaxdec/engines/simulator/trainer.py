@@ -20,16 +20,17 @@ from jaxdec.engines.simulator.check import checked
 from jaxdec.engines.simulator.statistics import Throughput
 from jaxdec.engines.simulator.wait_free import WaitFree
 from jaxdec.errors import ConfigError, TrainingInterruptedError
-from jaxdec.training.callbacks import Callback
-from jaxdec.training.checkpointing import restore, stored
-from jaxdec.training.checkpointing.checkpoint import Checkpoints
-from jaxdec.training.loop.divergence import Failures
-from jaxdec.training.loop.lifecycle import start_run
-from jaxdec.training.loop.reporter import Reporter
-from jaxdec.training.loop.run_context import RunContext
-from jaxdec.training.loop.store import Store
-from jaxdec.training.run import Run
-from jaxdec.training.state import TrainState
+from jaxdec.loop.callbacks import Callback
+from jaxdec.loop.divergence import Failures
+from jaxdec.loop.lifecycle import start_run
+from jaxdec.loop.reporter import Reporter
+from jaxdec.loop.resuming import restore
+from jaxdec.loop.run_context import RunContext
+from jaxdec.loop.store import Store
+from jaxdec.run.run import Run
+from jaxdec.workdir import stored
+from jaxdec.workdir.checkpoint import Checkpoints
+from jaxdec.workdir.state import TrainState
 
 ORIGIN = "origin"  # The folder of a workdir with the state from which a restored run began.
 # These metrics would describe the machine that simulates.

@@ -16,9 +16,9 @@ from jaxdec.engines.asynchronous.replica import Replica
 from jaxdec.engines.node import update_keywords
 from jaxdec.engines.simulator.ad_psgd import Asynchronous, Cluster, Gradient, Read
 from jaxdec.engines.simulator.mailboxes import Call, Mailbox, MailboxGossip, refuse
-from jaxdec.training import schedules
-from jaxdec.training.program import Program
-from jaxdec.training.step import shared_key
+from jaxdec.run import schedules
+from jaxdec.run.program import Program
+from jaxdec.run.step import shared_key
 from jaxdec.xla.jaxprs import is_collective, walk
 
 _Link = tuple[int, int, int, int]  # The call of gossip, the sender, the receiver, and its slot.

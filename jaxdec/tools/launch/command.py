@@ -19,11 +19,11 @@ import sys
 import tempfile
 from collections.abc import Sequence
 
+from jaxdec.config import recipes
 from jaxdec.distributed import engine_table, launchers
 from jaxdec.errors import ConfigError, HostsError
 from jaxdec.tools import config_flags
 from jaxdec.tools.launch import job_files, local
-from jaxdec.training.configuration import recipes
 
 COMMANDS = ("train", "check", "calibrate")  # Those that run on several processes.
 

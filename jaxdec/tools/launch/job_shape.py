@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 from ml_collections import ConfigDict
 
+from jaxdec.config import factories, spanning
+from jaxdec.config.settings import resolve_mesh
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError, warn
 from jaxdec.tools import command
 from jaxdec.tools.launch.job_files import Shape
-from jaxdec.training.configuration import factories, spanning
-from jaxdec.training.configuration.settings import resolve_mesh
 
 _MOST_GPUS = 8  # Few hosts have more,
 _USUAL_GPUS = 4  # and few in a cluster have fewer.

@@ -1,0 +1,210 @@
+"""Converts configs to and from config.json.
+
+The file holds every config field, and metadata under the key "jaxdec":
+
+    {"mode": "train", "seed": 0, ...,
+     "jaxdec": {"format": 2, "version": "...", "own_fields": ["epochs", "sizes"],
+                "tuples": ["sizes"], "files": {"topology.matrices": "3f…"}}}
+
+"version" is the version of jaxdec that began the run. "own_fields" lists the fields that the user
+added, and "tuples" those of them that JSON has turned into lists. "files" has digests of the files
+that the config refers to. A new field needs no new format, since a missing one gets its default.
+"""
+
+import copy
+import hashlib
+import json
+import os
+import pathlib
+from collections.abc import Mapping
+from typing import Any
+
+from flax.traverse_util import unflatten_dict
+from ml_collections import ConfigDict
+
+import jaxdec
+from jaxdec import storage
+from jaxdec.config import task
+from jaxdec.config.defaults import default_config
+from jaxdec.config.saved_fields import RECORD, default_fields, dotted
+from jaxdec.data import NAMES, prepared, record_files
+from jaxdec.data.chats import conversations
+from jaxdec.data.parallel_text import trans_de_en, wmt14, wmt14_en_fr
+from jaxdec.data.text import stdlib, token_files
+from jaxdec.data.vision import fashion_mnist, imagenet, records
+from jaxdec.migration import configs as migration
+from jaxdec.storage import digest
+from jaxdec.topology import file_field
+
+FORMAT = 2
+Fields = dict[str, Any]
+
+# These follow from the machine or the workdir, so a run does not keep them when it is resumed,
+# compared or loaded.
+_UNSET: Fields = {"data.workers": None}
+
+# The subfolder of each dataset in the data directory.
+_FOLDERS = {
+    "cifar10": "cifar10",
+    "fashion_mnist": fashion_mnist.TFDS_NAME,
+    "imagenet2012": imagenet.NAME,
+    "stdlib": stdlib.FOLDER,
+    "trans_de_en": trans_de_en.NAME,
+    "wmt14_en_de": wmt14.NAME,
+    "wmt14_en_fr": wmt14_en_fr.NAME,
+}
+
+
+def to_json(config: ConfigDict) -> Fields:
+    """Returns the content of config.json for a config.
+
+    Raises:
+      OSError: A file that the config refers to cannot be read.
+    """
+    fields = json.loads(config.to_json())
+    own = sorted(dotted(fields).keys() - default_fields().keys())
+    values = dotted(config.to_dict())
+    tuples = [name for name in own if isinstance(values.get(name), tuple)]
+    record = {"format": FORMAT, "version": jaxdec.__version__, "own_fields": own, "tuples": tuples}
+    return fields | {RECORD: record | {"files": digests(fields)}}
+
+
+def to_config(saved: Fields, folder: storage.Path | None = None) -> ConfigDict:
+    """Returns the config that a config.json holds, with the types that its fields had.
+
+    Raises:
+      ValueError: As in `read`.
+
+    Examples:
+      >>> to_config({"model": {"hidden": [8, 4]}}).model.hidden
+      (8, 4)
+    """
+    tuples = {*default_fields(), *saved.get(RECORD, {}).get("tuples", ())}
+    fields = dotted(read(saved, folder))
+    fields |= {name: _as_tuples(fields[name]) for name in tuples & fields.keys()}
+    config = default_config()
+    with config.ignore_type():
+        config.update(unflatten_dict(fields, sep="."))
+    return config
+
+
+def _as_tuples(value: Any) -> Any:
+    return tuple(map(_as_tuples, value)) if isinstance(value, list) else value
+
+
+def updated(saved: Fields, changes: Fields) -> Fields:
+    """Returns a config.json with new values for some of jaxdec's fields, given by dotted name."""
+    saved = copy.deepcopy(saved)
+    for name in changes.keys() - migration.taken(saved):  # The user's own fields stay.
+        group, _, field = name.rpartition(".")
+        (saved[group] if group else saved)[field] = changes[name]
+    return saved
+
+
+def changed_files(saved: Fields, config: ConfigDict) -> list[str]:
+    """Returns the fields whose files have changed since the config was saved.
+
+    Raises:
+      OSError: A file cannot be read.
+    """
+    before = saved.get(RECORD, {}).get("files", {})
+    now = digests(json.loads(config.to_json())) if before else {}
+    return [field for field, digest in before.items() if now.get(field, digest) != digest]
+
+
+def read(saved: Fields, folder: storage.Path | None = None) -> Fields:
+    """Returns the fields of a saved config. Those that it lacks get their defaults.
+
+    `folder` is its workdir, if it has one.
+
+    Raises:
+      ValueError: The config has a format or a field from a newer version of jaxdec, or is
+        incomplete.
+
+    Examples:
+      >>> read({"nodes": 4, "topology": {"name": "ring"}})["topology"]["lazy"]
+      False
+    """
+    record = saved.get(RECORD, {"format": 1})
+    if record["format"] > FORMAT:
+        raise ValueError(
+            f"its config has format {record['format']}, from a newer jaxdec; upgrade jaxdec"
+        )
+    fields = migration.upgraded(saved, folder)
+    if record["format"] > 1:
+        known = {*default_fields(), *record["own_fields"]}
+        if unknown := sorted(x for x in fields.keys() - known if not x.startswith(task.SHADOWED)):
+            raise ValueError(
+                f"its config has {unknown[0]}={fields[unknown[0]]!r}, a field of a newer jaxdec; "
+                "upgrade jaxdec"
+            )
+    if fields["task.file"] not in (None, task.OBJECTS) and fields["task.source"] is None:
+        # A run would execute that file without asking for trust.
+        raise ValueError(f"its config has task.file={fields['task.file']!r} but lacks task.source")
+    return unflatten_dict(fields | _UNSET, sep=".")
+
+
+def fields_of(config: ConfigDict) -> Fields:
+    """Returns a config as a nested dict of JSON values, for comparison with a saved config."""
+    fields = dotted(json.loads(config.to_json()))
+    return unflatten_dict(default_fields() | fields | _UNSET, sep=".")
+
+
+def identity(config: ConfigDict) -> Fields:
+    """Returns the config fields that identify a run, in a form that an upgrade does not change."""
+    fields = dotted(json.loads(config.to_json())) | _UNSET
+    own = {name: fields.pop(f"task.{name}") for name in ("file", "source")}
+    fields["task.file"] = task.label(own)
+    return unflatten_dict(migration.without_later_fields(fields, config), sep=".")
+
+
+def files(config: Mapping[str, Any]) -> dict[str, list[pathlib.Path]]:
+    """Returns the files that a config refers to, keyed by field name.
+
+    A prepared dataset may have thousands of files, so only its JSON metadata is listed.
+
+    Args:
+      config: A nested dict, as in config.json. Fields may be missing.
+
+    Examples:
+      >>> files({"topology": {"matrices": "w.npy"}, "data": {"name": "digits"}})
+      {'topology.matrices': [PosixPath('w.npy')]}
+    """
+    found = {}
+    graph = file_field(config.get("topology", {}).get("name")) or "matrices"
+    for group, field in (("topology", graph), ("clock", "measured")):
+        path = config.get(group, {}).get(field)
+        if isinstance(path, str | os.PathLike):
+            found[f"{group}.{field}"] = [pathlib.Path(path).expanduser()]
+    data = config.get("data", {})
+    if data.get("synthetic"):
+        return found
+    if data.get("name") == conversations.NAME and data.get("files"):
+        splits = record_files.find(data["files"], data.get("test_files"))
+        found["data.files"] = splits.train
+        if splits.test:
+            found["data.test_files"] = splits.test
+    name, given = data.get("name"), data.get("data_dir")
+    if name == token_files.NAME and data.get("folder"):
+        found["data.folder"] = list(token_files.files(prepared.root(given), data["folder"]))
+    elif name in _FOLDERS:
+        folder = records.location(_FOLDERS[name], prepared.root(given))
+        found["data.name"] = sorted(folder.rglob("*.json"))
+    elif name and name not in NAMES and not config.get("task", {}).get("file"):  # One of TFDS.
+        found["data.name"] = sorted(records.location(name, prepared.root(given)).rglob("*.json"))
+    return found
+
+
+def digests(config: Mapping[str, Any]) -> dict[str, str]:
+    """Returns a hash of the file contents for each config field that refers to files.
+
+    The hashes do not depend on where the files are.
+
+    Raises:
+      OSError: A file cannot be read.
+    """
+    return {field: _digest_of(paths) for field, paths in files(config).items()}
+
+
+def _digest_of(paths: list[pathlib.Path]) -> str:
+    return hashlib.sha256("".join(map(digest, paths)).encode()).hexdigest()

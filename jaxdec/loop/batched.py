@@ -1,0 +1,388 @@
+"""Trains several single-device runs that differ only in seed and learning rate, compiling once."""
+
+import copy
+import dataclasses
+import functools
+import hashlib
+import itertools
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jaxdec import data, nodes
+from jaxdec._arrays import tree_bytes
+from jaxdec._typing import PyTree
+from jaxdec.config.settings import Settings
+from jaxdec.loop import step_loop
+from jaxdec.loop.run_context import RunContext
+from jaxdec.run import device_memory
+from jaxdec.run.evaluation.evaluate import Evaluation
+from jaxdec.run.program import Program
+from jaxdec.run.run import Run
+from jaxdec.run.run_data import RunData
+from jaxdec.run.run_traffic import Traffic
+from jaxdec.run.step import make_node_step
+from jaxdec.workdir.state import AXES, TrainState
+from jaxdec.xla import footprint, internals
+
+# Creates the runs' optimizer for a learning rate, which may be traced.
+AtRate = Callable[[Any], optax.GradientTransformationExtraArgs]
+
+
+def can_batch(run_data: RunData) -> bool:
+    """Returns whether a run can be trained together with other runs in this process.
+
+    Its nodes must be simulated on one device, at least if it is built under `jax.default_device`.
+    The run must not read from a data iterator, because an iterator cannot always be shared. It must
+    not use the profiler or Weights & Biases, because both are global to the process.
+    """
+    settings = run_data.settings
+    is_chosen = settings.nodes_per_device > 1 and run_data.settings.config.lift == "auto"
+    can_simulate = settings.lift == "simulate" or (is_chosen and jax.process_count() == 1)
+    if not (settings.traits.is_one_program and can_simulate):
+        return False
+    if (
+        run_data.settings.config.clock.enabled or run_data.shares
+    ):  # These need another training loop or step.
+        return False
+    return not (run_data.streams() or settings.profile_steps or settings.wandb)
+
+
+def builtin_at_rate(program: Program) -> AtRate:
+    """Returns a function from a peak learning rate to the optimizer that the run's config names."""
+    shape = program.settings.unit_schedule
+    return lambda rate: program.algorithm(program.gossip, lambda step: rate * shape(step))
+
+
+def named_at_rate(program: Program) -> AtRate | None:
+    """Like `builtin_at_rate`, but returns None if the algorithm cannot take a traced rate."""
+
+    def try_update(rate: jax.Array) -> None:
+        shape = program.settings.unit_schedule
+        settings = dataclasses.replace(program.settings, schedule=lambda step: rate * shape(step))
+        dataclasses.replace(program.algorithm, settings=settings).trace(
+            program.gossip, program.model.params, 0
+        )
+
+    try:
+        jax.eval_shape(try_update, 1.0)
+    except (TypeError, ValueError):  # A registered algorithm may read its schedule in Python.
+        return None
+    return builtin_at_rate(program)
+
+
+def code_of(program: Program) -> Hashable:
+    """Returns a value that is equal for two runs only if their model and loss compute the same.
+
+    The weights may differ. A task can depend on its seed in any other way too, for example through
+    a constant in the loss, and then one compiled step cannot serve both runs.
+    """
+    objective = program.objective
+
+    def compute(
+        params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree, step: Any
+    ) -> Any:
+        inputs = statistics, objective.at_step(frozen, step), batch, jax.random.key(step)
+
+        def loss(params: PyTree) -> Any:
+            value, *others = objective(params, *inputs, train=True)
+            return value, others
+
+        return jax.value_and_grad(loss, has_aux=True)(params), objective(
+            params, *inputs, train=False
+        )
+
+    batch = jax.tree.map(lambda x: x.update(shape=x.shape[1:]), program.abstract_batch())
+    inputs = (
+        program.model.params,
+        program.model.statistics,
+        program.model.frozen,
+        batch,
+        np.int32(0),
+    )
+    shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), inputs)
+    try:
+        lowered = jax.jit(compute).lower(*shapes)
+    except Exception:  # In evaluation, the loss may need columns that only test batches have.
+        return object()
+    digest = hashlib.sha256(internals.program_key(lowered).encode()).digest()
+    return digest, jax.tree.structure(inputs), objective.assigned, objective.has_infinite
+
+
+def _have_same_frozen(runs: Sequence[Run]) -> bool:
+    """Returns whether all runs have the same values for their frozen (untrained) parameters.
+
+    The values can differ if the runs initialized their models with different seeds.
+    """
+    leaves = zip(*(jax.tree.leaves(run.program.model.frozen) for run in runs), strict=True)
+    return all(x is first or (x == first).all() for first, *others in leaves for x in others)
+
+
+def _can_share_step(program: Program) -> bool:
+    """The shared step takes neither graphs and masses as data, nor a seed of more than 32 bits."""
+    return not program.given_rounds and program.settings.seed < 2**32
+
+
+def _rate_and_seed(settings: Settings, rate: float) -> tuple[float, np.uint32]:
+    return float(rate), np.uint32(settings.seed)
+
+
+class Programs:
+    """The jitted step and evaluation that runs with the same code share on one device.
+
+    The step takes the seed and the learning rate as arguments.
+
+    Args:
+      run: One of the runs.
+      optimizer: Creates the optimizer for a learning rate.
+
+    Attributes:
+      step_one: The step of one run.
+      step_all: The step of several runs, whose arrays are stacked.
+      width: The most runs that `step_all` has been given. Fewer are padded to this number.
+    """
+
+    def __init__(self, run: Run, optimizer: AtRate):
+        def node_step(
+            state: TrainState, batch: data.Batch, frozen: PyTree, own: Any, *, phase: int
+        ) -> Any:
+            rate, seed = own
+            return make_node_step(
+                run.program.objective,
+                optimizer(rate),
+                accumulate=run.settings.accumulate,
+                seed=seed,
+                extra_args=run.program.algorithm.extra_args,
+            )(state, batch, frozen, phase=phase)
+
+        one = nodes.simulate(
+            node_step,
+            (AXES, 0, None, None),
+            (AXES, 0),
+            vmapped=run.settings.vmapped,
+            compiler_options=run.program.placement.compiler_options,
+            disable_passes=run.settings.disable_passes,
+        )
+
+        def step_all(*arguments: Any, phase: int) -> Any:
+            return jax.vmap(functools.partial(one, phase=phase), (0, 0, None, 0))(*arguments)
+
+        self.step_one = one
+        self.step_all = jax.jit(
+            step_all,
+            static_argnames="phase",
+            donate_argnums=0,
+            compiler_options=run.program.placement.compiler_options,
+        )
+        self.width = 1
+        self._run = run
+
+    def prepare(self, state: TrainState, rate: float) -> None:
+        """Starts to compile for its own run, so that further runs can be built meanwhile."""
+        run = self._run
+        if (
+            run.program.is_small
+            and run.program.placement.platform == "cpu"
+            and _can_share_step(run.program)
+        ):
+            others = jax.device_put((run.program.model.frozen, _rate_and_seed(run.settings, rate)))
+            if step_loop.suits(run.program, run.data, self.step_one, state, *others):
+                self.loop.prepare(state, *others)
+                self._evaluation.prepare(
+                    state.params, state.statistics, run.program.node_weights(state)
+                )
+
+    def fits(self, count: int, state: TrainState, frozen: PyTree, own: Any) -> bool:
+        """Returns whether the device can run `step_all` for `count` runs like the given one."""
+        if (available := device_memory.limit()) is None:
+            return True
+        each = state, self._run.program.abstract_batch(), own
+        states, batches, owns = jax.eval_shape(_stack, [each] * max(count, self.width))
+        available -= count * tree_bytes(state)  # The runs keep their initial states.
+        phases = set(self._run.program.phases[: self._run.settings.steps])
+        steps = (self.step_all.lower(states, batches, frozen, owns, phase=t) for t in phases)
+        return all(footprint.peak(footprint.buffers(x.compile())) <= available for x in steps)
+
+    def evaluation(self, run: Run) -> Evaluation:
+        """Returns an evaluator for the run's own test data.
+
+        It shares its compiled functions, unless the run has other frozen parameters or recomputes
+        batch statistics from its training data.
+        """
+        if run is self._run:
+            return self._evaluation
+        own = run.evaluator.create()
+        if run.settings.recalibrate_batches or not _have_same_frozen([self._run, run]):
+            return own
+        shared = copy.copy(self._evaluation)
+        shared.test_sets = own.test_sets
+        shared.batches = own.batches
+        return shared
+
+    @functools.cached_property
+    def loop(self) -> step_loop.StepLoop:
+        """Several steps of one run."""
+        return step_loop.StepLoop(self.step_one, self._run.program)
+
+    def traffic(self, run: Run) -> Traffic:
+        """Returns the traffic of `run`, if possible from a run that has counted it already."""
+        # The seed decides which nodes are absent, and when a method gossips by chance.
+        is_own = run.program.given_rounds or run.program.algorithm.pattern.branches
+        return (run if is_own else self._run).traffic
+
+    @functools.cached_property
+    def _evaluation(self) -> Evaluation:
+        return self._run.evaluator.create()
+
+
+class BatchedRuns:
+    """The `lockstep.Stepper` of several runs with one compiled step.
+
+    For a small model, the step is vectorized over nodes and over runs with `jax.vmap`. For a model
+    so large that its nodes are computed one at a time, the runs also take turns. So do runs whose
+    frozen parameters or batch shapes differ, or that do not fit on the device at once. They still
+    share the compiled step. On a CPU, runs that suit a `StepLoop` take several steps at a time, and
+    share the cores.
+
+    Args:
+      contexts: Simulated runs with the same model structure, loss and topology, and their states.
+      rates: Each run's learning rate.
+      programs: The jitted functions that the runs share, or None if each compiles its own.
+    """
+
+    note = None
+
+    def __init__(
+        self, contexts: Sequence[RunContext], rates: Sequence[float], programs: Programs | None
+    ):
+        runs = [context.run for context in contexts]
+        self._states: Any = [context.state for context in contexts]
+        self._count = len(runs)
+        self._phases = runs[0].program.phases
+        self._step_all: Callable[..., Any] | None = None
+        self.loop: step_loop.StepLoop | None = None
+        self._choose_step(runs, rates, programs)
+        self._loaders = _loaders(contexts, self.loop)
+        self.next_count = step_loop.Pace(runs[0].settings, self.loop).next_count
+
+    def _choose_step(
+        self, runs: Sequence[Run], rates: Sequence[float], programs: Programs | None
+    ) -> None:
+        states = self._states
+        if programs is None or not all(_can_share_step(run.program) for run in runs):
+            steps = [run.program.train_step() for run in runs]
+            self._steps: list[Callable[..., Any]] = list(steps)
+            self._others: list[tuple[Any, ...]] = [(step.placed_frozen,) for step in steps]
+            lifted = steps[0].lifted
+            if len(runs) == 1 and step_loop.suits(
+                runs[0].program, runs[0].data, lifted, states[0], *self._others[0]
+            ):
+                self.loop = step_loop.StepLoop(lifted, runs[0].program)
+            return
+        first = runs[0]
+        is_shared = _have_same_frozen(runs)
+        frozen = [jax.device_put(x.program.model.frozen) for x in (runs[:1] if is_shared else runs)]
+        own = [_rate_and_seed(run.settings, rate) for run, rate in zip(runs, rates, strict=True)]
+        batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), first.program.abstract_batch())
+        one = programs.step_one
+        self._others = list(zip(itertools.cycle(frozen), jax.device_put(own)))
+        is_alone = max(len(runs), programs.width) == 1
+        if (is_alone or first.program.placement.platform == "cpu") and all(
+            step_loop.suits(run.program, run.data, one, states[0], *self._others[0]) for run in runs
+        ):
+            self.loop = programs.loop
+        if (
+            is_shared
+            and not (is_alone or self.loop)
+            and all(run.program.batch_shapes == 1 for run in runs)
+            # Other generators draw different numbers under `vmap`.
+            and jax.random.key_impl(jax.random.key(0)) == "threefry2x32"
+            and one.is_one_program(
+                states[0], batch, frozen[0], own[0], phase=first.program.phases[0]
+            )
+            and programs.fits(len(runs), states[0], frozen[0], own[0])
+        ):
+            self._width = programs.width = max(len(runs), programs.width)
+            self._states = _stack(self._padded(states))
+            self._step_all = _bound(programs.step_all, frozen[0], _stack(self._padded(own)))
+        else:
+            self._steps = [_bound(one, *others) for others in self._others]
+
+    def phase(self, step: int) -> int:
+        return 0 if self.loop else self._phases[step % len(self._phases)]
+
+    def load(self, run: int, step: int, count: int) -> data.Batch:
+        return self._loaders[run](step, count)
+
+    def load_ahead(self, step: int, count: int) -> None:
+        """Does nothing, because the runs keep the cores busy."""
+
+    def put(self, batches: data.Batch) -> data.Batch:
+        return batches
+
+    def __call__(self, batches: Mapping[int, data.Batch], step: int) -> Any:
+        """Trains the runs in `batches`. The states of the others mean nothing from then on."""
+        phase = self.phase(step)
+        if self._step_all is not None:
+            # A run that has ended stays in the batch, which is cheaper than compiling another.
+            filler = next(iter(batches.values()))
+            filled = self._padded([batches.get(i, filler) for i in range(self._count)])
+            batch = jax.tree.map(lambda *leaves: np.stack(leaves), *filled)
+            self._states, stacked = self._step_all(self._states, batch, phase=phase)
+            return stacked
+        if self.loop:
+            calls = [(self._states[i], own, *self._others[i]) for i, own in batches.items()]
+            results = self.loop.of_runs(calls)
+        else:
+            results = [self._steps[i](self._states[i], x, phase=phase) for i, x in batches.items()]
+        metrics = {}
+        for i, result in zip(batches, results, strict=True):
+            self._states[i], metrics[i] = result
+        return metrics
+
+    def metrics(self, result: Any) -> Mapping[int, step_loop.Metrics]:
+        result = jax.device_get(result)
+        if self._step_all is None:
+            return result
+        return {i: {name: x[i] for name, x in result.items()} for i in range(self._count)}
+
+    def state(self, run: int) -> TrainState:
+        return self._states[run] if self._step_all is None else _select(self._states, run)
+
+    def _padded(self, values: Sequence[Any]) -> list[Any]:
+        return [*values, *[values[-1]] * (self._width - len(values))]
+
+
+def _loaders(
+    contexts: Sequence[RunContext], loop: step_loop.StepLoop | None
+) -> list[step_loop.Loader]:
+    """Returns each run's loader. Runs with the same data and seed load their batches only once."""
+    shared: dict[tuple[Any, ...], step_loop.Loader] = {}
+    loaders = []
+    for context in contexts:
+        run = context.run
+        key = id(run.task.train), run.settings.seed, run.settings.skip_batches, context.position
+        if key not in shared:
+            loader = step_loop.loader(run.data, int(context.state.step), loop, context.position)
+            shared[key] = functools.lru_cache(1)(loader)
+        loaders.append(shared[key])
+    return loaders
+
+
+def _bound(step: Callable[..., Any], frozen: PyTree, own: PyTree) -> Callable[..., Any]:
+    """Binds a step of `Programs` to the frozen parameters, and to the rate and seed in `own`."""
+    return lambda state, batch, *, phase: step(state, batch, frozen, own, phase=phase)
+
+
+@jax.jit
+def _stack(trees: Sequence[PyTree]) -> PyTree:
+    return jax.tree.map(lambda *leaves: jnp.stack(leaves), *trees)
+
+
+@jax.jit
+def _select(tree: PyTree, index: int) -> PyTree:
+    return jax.tree.map(lambda x: x[index], tree)

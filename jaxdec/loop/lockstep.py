@@ -1,0 +1,236 @@
+"""The training loop of synchronous runs. It trains one run, or several at once.
+
+A `Stepper` loads batches and takes steps. The loop decides when to log, evaluate, save and stop.
+"""
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Protocol
+
+import jax
+import numpy as np
+
+from jaxdec import data
+from jaxdec.distributed import hosts
+from jaxdec.errors import TrainingDivergedError, TrainingInterruptedError
+from jaxdec.loop.reporter import Reporter
+from jaxdec.loop.step_loop import Metrics, StepLoop
+from jaxdec.workdir.state import TrainState
+
+
+class Stepper(Protocol):
+    """Holds the states of some runs, numbered from 0, and takes their steps. It writes nothing."""
+
+    @property
+    def loop(self) -> StepLoop | None:
+        """The compiled loop, if a call can take several steps."""
+
+    @property
+    def note(self) -> str | None:
+        """What the log should say about the compiled step, after the first call."""
+
+    def next_count(self, step: int) -> int:
+        """Returns the number of steps for a call that begins at `step`."""
+
+    def phase(self, step: int) -> int:
+        """Returns which compiled program a call at `step` runs."""
+
+    def load(self, run: int, step: int, count: int) -> data.Batch:
+        """Returns a run's batches for a call, in host memory."""
+
+    def load_ahead(self, step: int, count: int) -> None:
+        """Prepares a likely call of `load`."""
+
+    def put(self, batches: data.Batch) -> data.Batch:
+        """Moves the result of `load` to where a call needs it."""
+
+    def __call__(self, batches: Mapping[int, data.Batch], step: int) -> Any:
+        """Starts the steps of the runs in `batches`, and returns without waiting for them."""
+
+    def metrics(self, result: Any) -> Mapping[int, Metrics]:
+        """Returns each run's metrics from the result of a call."""
+
+    def state(self, run: int) -> TrainState:
+        """Returns a run's current state. Its next step may delete these arrays by donation."""
+
+
+class Lockstep:
+    """Runs that are at the same step, with the `Stepper` that trains them.
+
+    Args:
+      reporters: Each run's log, evaluation and checkpoints.
+      stepper: Takes the steps.
+      scope: Returns the context in which the methods are called, which selects the device.
+
+    Attributes:
+      step: The number of completed steps.
+      active: The reporters of the runs that have neither stopped nor diverged, by their index.
+    """
+
+    def __init__(
+        self,
+        reporters: Sequence[Reporter],
+        stepper: Stepper,
+        scope: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,
+    ):
+        self.reporters, self.stepper, self.scope = reporters, stepper, scope
+        self.step = self._start = reporters[0].step
+        run = reporters[0].session.run
+        self._steps, self._placement, self._processes = (
+            run.settings.steps,
+            run.program.placement,
+            run.processes,
+        )
+        self._diverged: dict[int, TrainingDivergedError] = {}
+        self._pending: tuple[Any, int] | None = None  # The latest call's result, and its steps.
+        self._is_intact = True  # A call that fails may have deleted the states.
+        self.active = {i: x for i, x in enumerate(reporters) if not x.is_stopped}
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether each run has finished, stopped or diverged."""
+        return self.step >= self._steps or not self.active
+
+    @property
+    def is_due(self) -> bool:
+        """Whether a run logs, evaluates or saves after the latest steps."""
+        return any(any(reporter.due) for reporter in self.active.values())
+
+    def advance(self) -> int:
+        """Starts the next steps, and returns how many all runs take together."""
+        stepper, step, first = self.stepper, self.step, next(iter(self.active.values()))
+        count = 1 if first.session.terminated.is_set() else stepper.next_count(step)
+        batches = {}
+        for i, reporter in self.active.items():
+            load = functools.partial(self._load, i, count)
+            batches[i] = stepper.put(reporter.clock.fetch(load, self._pending, stepper.phase(step)))
+        self._is_intact = False
+        with first.clock.dispatching(self._pending):
+            result = stepper(batches, step)
+        if step == self._start and (note := stepper.note) is not None:
+            first.session.log.note(note)
+        # The metrics of call k − 1 are fetched once call k is dispatched: the device never
+        # waits for the host, and the host is never far ahead.
+        self._fetch_metrics()
+        self._pending, self.step = (result, count), step + count
+        if first.session.trace.starts_or_ends(self.step):
+            jax.block_until_ready(result)
+        for reporter in self.active.values():
+            reporter.advance(count)
+        self._is_intact = True
+        if any(first.due):
+            stepper.load_ahead(self.step, count)  # The next call probably has as many steps.
+        hosts.report_step(self.step)
+        return count * len(self.reporters)
+
+    def agree_to_stop(self, is_asked: bool) -> bool:
+        """Returns whether any process is asked to stop, and makes timed checkpoints due.
+
+        Several processes decide that only at logging steps, where they synchronize anyway.
+        """
+        first = next(iter(self.active.values()))
+        if any(first.due):
+            first.clock.wait_for(self._pending)
+        if jax.process_count() > 1 and not first.due.logs:
+            return False
+        stops = self._processes.any(is_asked)
+        for reporter in self.active.values():
+            reporter.check_timer()
+        return stops
+
+    def record(self) -> None:
+        """Stops the clocks, logs the training metrics if that is due, and notices divergence."""
+        self._fetch_metrics()
+        for reporter in self.reporters:
+            reporter.clock.pause()
+        for i, reporter in list(self.active.items()):
+            # One process that is slow, or has no batch, holds up all.
+            own = np.array([reporter.clock.waited, reporter.clock.host_seconds], np.float32)
+            delays = self._placement.gather_own(np.tile(own, (len(self._placement.own), 1)))
+            waited, host = delays.max(axis=0).tolist()
+            with self._may_end(i):
+                reporter.record(waited, functools.partial(self.stepper.state, i), host)
+
+    def report(self, *, stops: bool) -> None:
+        """Evaluates and saves the runs if that is due, or if they stop. Call `record` first."""
+        due = {i: x for i, x in self.active.items() if stops or x.due.saves or x.due.evaluates}
+        for i, reporter in due.items():
+            if reporter.due.evaluates and self.stepper.loop and len(due) > 1:
+                reporter.start_evaluation(self.stepper.state(i))  # They then share the cores.
+        for i, reporter in due.items():
+            with self._may_end(i):
+                sent = reporter.traffic.bytes_until(self.step)
+                reporter.save_and_evaluate(self.stepper.state(i), sent, stops)
+
+    def rescue(self) -> None:
+        """Saves the finished steps after an error. A process of several cannot do that alone."""
+        if not self._is_intact or jax.process_count() > 1:
+            return
+        self._fetch_metrics()
+        for i, reporter in list(self.active.items()):
+            if reporter.step > reporter.saved:
+                with self._may_end(i):
+                    reporter.failures.check_steps(entries := reporter.window.entries(), self.step)
+                    reporter.save(self.step, self.stepper.state(i), entries)
+        if len(self.reporters) == 1 and self._diverged:  # That came before the other error.
+            raise self._diverged[0]
+
+    def endings(self) -> list[dict[str, float] | TrainingDivergedError]:
+        """Returns each run's error if it diverged, or else its traffic and the speed of all."""
+        last = max(self.reporters, key=lambda reporter: reporter.step)
+        speed = len(self.reporters) * last.clock.steps_per_second
+        return [self._diverged.get(i) or x.measured(speed) for i, x in enumerate(self.reporters)]
+
+    def _load(self, run: int, count: int) -> data.Batch:
+        with self.reporters[run].session.terminated.interruptible(self.step):
+            return self.stepper.load(run, self.step, count)
+
+    def _fetch_metrics(self) -> None:
+        if self._pending is not None:
+            (result, count), self._pending = self._pending, None
+            metrics = self.stepper.metrics(result)
+            for i, reporter in self.active.items():
+                reporter.window.add(metrics[i], count)
+
+    @contextlib.contextmanager
+    def _may_end(self, run: int) -> Iterator[None]:
+        """Takes a run out of `active` if it diverges or is stopped in the block."""
+        try:
+            yield
+        except TrainingDivergedError as error:
+            self._diverged[run] = error
+        if run in self._diverged or self.reporters[run].is_stopped:
+            del self.active[run]
+
+
+def train(groups: Sequence[Lockstep], progress: Callable[[int], None] = lambda steps: None) -> None:
+    """Trains groups of runs until all have ended. `progress` gets the steps of each call.
+
+    The groups take turns to start a step. JAX does not wait for it, so their devices work at once.
+
+    Raises:
+      TrainingInterruptedError: A run was asked to stop. All runs are saved.
+    """
+    requests = [x.session.terminated for group in groups for x in group.reporters]
+    try:
+        while running := [group for group in groups if not group.has_ended]:
+            for group in running:
+                with group.scope():
+                    progress(group.advance())
+            is_asked = any(request.is_set() for request in requests)
+            stops = max(group.agree_to_stop(is_asked) for group in running)
+            if not (stops or any(group.is_due for group in running)):
+                continue
+            for group in running:  # No clock counts another group's evaluation.
+                group.record()
+            for group in running:
+                with group.scope():
+                    group.report(stops=stops)
+            if stops and any(group.active for group in running):
+                raise TrainingInterruptedError(running[0].step)
+    except Exception:  # Bad data, or one run's callback, must not cost any run its steps.
+        for group in groups:
+            with group.scope():
+                group.rescue()
+        raise

@@ -1,0 +1,281 @@
+"""Logs, evaluates and checkpoints a run at the configured intervals, for any engine."""
+
+import functools
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from jaxdec.config.settings import Settings
+from jaxdec.data.normalize import named_arrays
+from jaxdec.distributed import job_file
+from jaxdec.loop import tuning_checks
+from jaxdec.loop.data_order import DataOrder
+from jaxdec.loop.divergence import Failures
+from jaxdec.loop.reporting.metrics import Window
+from jaxdec.loop.reporting.throughput import BatchClock, WorkCounter
+from jaxdec.loop.results.running import RunningNodes
+from jaxdec.loop.run_context import RunContext
+from jaxdec.run.evaluation.evaluate import Evaluation
+from jaxdec.run.run_traffic import Traffic
+from jaxdec.workdir.state import TrainState
+
+Entries = list[dict[str, list[float]]]
+
+
+class Due(NamedTuple):
+    """Whether logging, evaluation and checkpointing are due after a step."""
+
+    logs: bool
+    evaluates: bool
+    saves: bool
+
+
+def due(settings: Settings, step: int, since: int | None = None) -> Due:
+    """Returns whether logging, evaluation and checkpointing are due at any step in (since, step].
+
+    `since` defaults to the previous step. At the last step, all actions are due.
+
+    >>> from jaxdec import default_config
+    >>> from jaxdec.config.settings import resolve
+    >>> config = default_config()
+    >>> config.log_every, config.eval_every, config.checkpoint_every = 10, 20, 30
+    >>> due(resolve(config), 20)
+    Due(logs=True, evaluates=True, saves=False)
+    >>> due(resolve(config), 31, since=21)
+    Due(logs=True, evaluates=False, saves=True)
+    """
+    since = step - 1 if since is None else since
+    is_last = step == settings.steps
+    passed = (is_last or step // each > since // each for each in intervals(settings))
+    logs, evaluates, *saves = passed
+    return Due(logs, evaluates, any(saves))
+
+
+def intervals(settings: Settings) -> tuple[int, ...]:
+    """Returns the steps between two logs, evaluations and checkpoints, and any milestones."""
+    milestones = [] if settings.keep_every is None else [settings.keep_every]
+    return settings.log_every, settings.eval_every, settings.checkpoint_every, *milestones
+
+
+def _bad_columns(session: RunContext, start: int, step: int) -> list[str]:
+    """Reads the batch of a step again if that is possible, and names its non-finite columns.
+
+    A value that the column also had in the previous step did no harm, as in a mask. Without a
+    previous step, that is assumed of −∞.
+    """
+    run = session.run
+    if step <= start or not run.data.has_random_access:
+        return []
+
+    def non_finite(step: int) -> dict[str, set[str]]:
+        position = DataOrder(run.data, start, session.position).position(step - 1)
+        columns = named_arrays(next(DataOrder(run.data, step - 1, position).batches()))
+        return {name: set(map(str, np.unique(x[~np.isfinite(x)]))) for name, x in columns.items()}
+
+    harmless = non_finite(step - 1) if step - 1 > start else {}
+    bad = (name for name, x in non_finite(step).items() if x - harmless.get(name, {"-inf"}))
+    return [f"batch[{name!r}]" if name else "batch" for name in bad]
+
+
+class Reporter:
+    """Logs, evaluates and checkpoints a run.
+
+    Args:
+      session: The run's setup, initial state, log and checkpoints.
+      evaluation: Computes the test metrics. The default is that of `session.run`.
+      traffic: Counts the bytes sent. The default is that of `session.run`.
+
+    Attributes:
+      is_stopped: Whether a callback has ended the run. If so, the final state has been saved.
+      step: The number of completed steps.
+      due: Whether logging, evaluation and checkpointing are due after the latest step.
+      saved: The step of the latest checkpoint.
+      clock: Measures throughput. The training loop fetches its batches through it, and pauses it
+        while doing other work.
+      window: The training metrics that have not been logged yet.
+      failures: Checks the steps' metrics and the state.
+    """
+
+    def __init__(
+        self,
+        session: RunContext,
+        evaluation: Evaluation | None = None,
+        traffic: Traffic | None = None,
+    ):
+        run = session.run
+        self.session, self.traffic = session, traffic or run.traffic
+        self._run, self._evaluation = run, evaluation or run.evaluator.create()
+        self.is_stopped = False
+        self.step = self.saved = int(session.state.step)
+        self._saved_at = time.monotonic()
+        self.due = Due(False, False, False)
+        self.clock = BatchClock(run.program.first_steps, WorkCounter(run.program))
+        self.window = Window(run.program.placement, session.window)
+        bad_columns = functools.partial(_bad_columns, session, self.step)
+        self.failures = Failures(run.program, session.non_finite, bad_columns)
+        self._started: Callable[[], dict[str, np.ndarray]] | None = None
+        tuning_checks.print_first_loss(session, self._evaluation)
+
+    def advance(self, steps: int = 1) -> None:
+        """Counts completed steps, and works out whether to log, evaluate or save after the last."""
+        self.session.checkpoints.check()
+        self.step += steps
+        self.due = due(self._run.settings, self.step)
+        self.clock.step(steps)
+        self.session.log.advance(steps)
+        self.session.trace.step(self.step)
+
+    def measured(self, steps_per_second: float) -> dict[str, float]:
+        """Returns the run's speed and traffic, for its summary."""
+        sent = self.traffic.mean_bytes_sent() * self.traffic.relative_traffic(self.step)
+        speed = self.session.throughput.summary(steps_per_second)
+        return speed | {"bytes_sent_per_node_per_step": sent}
+
+    def check_timer(self) -> None:
+        """Makes a checkpoint due if the last one is `checkpoint_minutes` old on any process.
+
+        All processes must call this together.
+        """
+        minutes = self._run.config.checkpoint_minutes
+        if minutes and self._run.processes.any(time.monotonic() - self._saved_at >= 60 * minutes):
+            self.due = self.due._replace(saves=True)
+
+    def record(
+        self,
+        waited: float | None = None,
+        state: Callable[[], Any] | None = None,
+        host: float | None = None,
+    ) -> None:
+        """Checks the buffered training metrics, and logs them if logging is due.
+
+        `waited` is the largest `clock.waited` of all processes, and by default this one's.
+        `host` is the same for `clock.host_seconds`.
+        `state` returns the current state, which is checked if a step has failed.
+
+        Raises:
+          TrainingDivergedError: See `Failures`.
+        """
+        entries = self.window.entries()
+        self.failures.check_steps(entries, self.step)
+        if state is not None and self.failures.needs_state:
+            self.failures.check_state(state(), self.step)
+        if self.due.logs:
+            tally, rate = self.clock.end_lap()
+            if waited is not None:
+                tally = tally._replace(waited=waited)
+            if host is not None:
+                tally = tally._replace(host=host)
+            speed = self.session.throughput.lap(tally, rate)
+            self.session.log.training(self.step, entries, **speed)
+            self.window.clear()
+
+    def save_and_evaluate(self, state: TrainState, sent: float, stops: bool) -> None:
+        """Saves `state` if a checkpoint is due, and evaluates it if an evaluation is due.
+
+        `stops` means that the run is ending early, in which case the state is always saved.
+
+        Saving comes first, so that a failed evaluation loses nothing. `sent` is the number of bytes
+        that a node has sent so far, as the engine counts them.
+
+        Raises:
+          TrainingDivergedError: The state is not finite. It is not saved.
+        """
+        if self.due.saves or stops:
+            self.save(self.step, state, self.window.entries())
+        elif self.due.evaluates:
+            self.failures.check_state(state, self.step)
+        if self.due.evaluates:
+            self.evaluate(self.step, state, sent)
+            self.run_callbacks(self.step, state)
+
+    def catch_up(self, sent: float) -> None:
+        """Runs an evaluation that was missed because the run was interrupted.
+
+        This happens if the run stopped after saving a step's checkpoint but before evaluating that
+        step. The step's callbacks run again too, because they may not have finished. `sent` is the
+        number of bytes that a node has sent so far.
+        """
+        session = self.session
+        if (
+            session.checkpoints.latest_step() != self.step
+            or not due(self._run.settings, self.step).evaluates
+        ):
+            return
+        if self._run.processes.any(not session.log.has_evaluation(self.step)):
+            self.evaluate(self.step, session.state, sent)
+        self.run_callbacks(self.step, session.state)
+
+    def run_callbacks(
+        self,
+        step: int,
+        state: TrainState,
+        save: Callable[[], None] | None = None,
+        any_process: Callable[[bool], bool] | None = None,
+    ) -> None:
+        """Runs the callbacks after an evaluation, and saves the run if they stop it or raise.
+
+        `save` replaces the saving of `state`. See `CallbackRunner` for `any_process`.
+        """
+        if (callbacks := self.session.callbacks) is None:
+            return
+        self.is_stopped = True
+        try:
+            self.is_stopped = callbacks(
+                step,
+                lambda: self._evaluation.mean_model(
+                    state.params, state.statistics, self._run.program.node_weights(state)
+                ),
+                any_process,
+                RunningNodes(self._run.program, state),
+            )
+        finally:
+            if self.is_stopped and self.saved != step:
+                save() if save else self.save(step, state, self.window.entries())
+        if self.is_stopped:
+            self.session.log.note(f"a callback stopped the run at step {step}")
+
+    def prepare_evaluation(self, state: TrainState) -> None:
+        """Starts to compile the evaluation of a small model, without waiting for that."""
+        self._evaluation.prepare(
+            state.params, state.statistics, self._run.program.node_weights(state)
+        )
+
+    def start_evaluation(self, state: TrainState) -> None:
+        """Starts to evaluate the current state. The next call of `evaluate` takes the result."""
+        self._started = self._evaluation.start(
+            state.params, state.statistics, self.step, self._run.program.node_weights(state)
+        )
+
+    def evaluate(self, step: int, state: TrainState, sent: float) -> None:
+        """Evaluates `state`, and logs the metrics with `sent`, the bytes sent per node so far.
+
+        At the last step, it also computes the task's expensive final metrics, such as BLEU.
+        """
+        if self._started is None:
+            scores = self._evaluation(
+                state.params, state.statistics, step, self._run.program.node_weights(state)
+            )
+        else:
+            scores = self._started()
+            self._started = None
+        if step == self._run.settings.steps:
+            scores |= self._run.evaluator.final_scores(self._evaluation, state)
+        sent += self.session.bytes_offset
+        self.session.log.evaluation(step, scores | {"bytes_sent_per_node": sent})
+
+    def save(self, step: int, state: TrainState, window: Entries) -> None:
+        """Saves a checkpoint of `state` and of `window`, the metrics not yet logged.
+
+        Raises:
+          TrainingDivergedError: The state is not finite. It is not saved.
+        """
+        self.failures.check_state(state, step)
+        self._write(step, state, window)
+
+    def _write(self, step: int, state: TrainState, window: Entries) -> None:
+        self.session.log.flush()
+        self.session.checkpoints.save(step, state, window, self._run.program.model.dtypes)
+        self.saved, self._saved_at = step, time.monotonic()
+        job_file.tell(saved=step)

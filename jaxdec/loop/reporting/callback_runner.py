@@ -1,0 +1,205 @@
+"""Calls a run's callbacks, and shares their requests, such as stopping, among all processes."""
+
+import functools
+import json
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+
+from jaxdec import storage
+from jaxdec._typing import PyTree
+from jaxdec.distributed.placement import to_host
+from jaxdec.errors import PeerLostError, warn
+from jaxdec.loop.callbacks import Callback, KeepBest, NodeReader, Progress
+from jaxdec.loop.reporting.metrics import (
+    LOGGED,
+    OF_NODES,
+    OUTDATED,
+    RunLog,
+    history_of,
+    read_records,
+)
+from jaxdec.models.sharding import shard_locally
+from jaxdec.run.evaluator import Evaluator
+from jaxdec.workdir import array_names, best
+
+
+class CallbackRunner:
+    """Runs the callbacks after an evaluation.
+
+    `checkpoint_steps` returns the steps from which the run could resume.
+
+    Attributes:
+      best: The latest model that a callback such as `KeepBest` selected. A run with a workdir saves
+        that model there instead, and does not set this attribute.
+    """
+
+    def __init__(
+        self,
+        callbacks: Sequence[Callback],
+        evaluator: Evaluator,
+        folder: storage.Path | None,
+        log: RunLog,
+        checkpoint_steps: Callable[[], Sequence[int]] = tuple,
+    ):
+        self._callbacks, self._folder, self._log = callbacks, folder, log
+        self._evaluator, self._program = evaluator, evaluator.program
+        self._checkpoint_steps = checkpoint_steps
+        self.best: best.Best | None = None
+
+    def __call__(
+        self,
+        step: int,
+        mean_model: Callable[[], tuple[PyTree, PyTree]],
+        any_process: Callable[[bool], bool] | None = None,
+        nodes: NodeReader | None = None,
+    ) -> bool:
+        """Runs the callbacks, and returns whether one of them asked to stop the run.
+
+        If a callback raises an exception on one process, all processes raise.
+
+        Args:
+          step: The step that was evaluated.
+          mean_model: Returns (parameters, model state such as batch norm statistics), both averaged
+            over nodes.
+          any_process: Returns whether a flag is set on any of the processes that make this call.
+            By default, all processes of the run make it.
+          nodes: Reads single nodes.
+        """
+        is_alone = any_process is not None or self._program.processes.count == 1
+        program, any_process = (
+            self._program,
+            any_process or self._program.processes.any,
+        )
+        mean = functools.cache(lambda: jax.tree.map(to_host, mean_model()))
+        if program.processes.count > 1:
+            mean()  # It takes collectives, and a callback may ask for it on only one process.
+
+        def model() -> Any:
+            return program.model.bind(
+                *shard_locally(mean(), program.model_shards),
+                program.model.frozen,
+            )
+
+        records = self._log.history
+        reserved = {"steps", OUTDATED, LOGGED}.union(*(x for x in records if LOGGED not in x))
+        progress = Progress(step, history_of(map(_comparable, records)), model, nodes, reserved)
+        progress.outdated_until = self._outdated_until()
+        try:
+            for callback in self._callbacks:
+                if _is_true(callback(progress)):
+                    progress.stop()
+        except BaseException:
+            any_process(True)
+            raise
+        finally:
+            progress._close()
+        if any_process(False):
+            raise PeerLostError(f"a callback failed on another process at step {step}; see its log")
+        if any_process(bool(progress.logged)):
+            self._log.from_callbacks(step, progress.logged if is_alone else self._of_all(progress))
+        if any_process(progress.keeps_model):
+            self._keep(best.Best(step, array_names.named_leaves(mean())))
+        return any_process(progress.stops)
+
+    def _of_all(self, progress: Progress) -> dict[str, float]:
+        """Returns the numbers that any process has logged. For each name, the first one counts."""
+        merged: dict[str, float] = {}
+        differing = set()
+        for text in self._program.processes.gather(json.dumps(progress.logged)):
+            for name, x in json.loads(text).items():
+                if not np.isclose(merged.setdefault(name, x), x, atol=0, equal_nan=True):
+                    differing.add(name)
+        merged = self._program.processes.on_first(lambda: merged, PeerLostError)
+        for name in sorted(differing):
+            warn(
+                f"the processes passed different values of {name!r} to progress.log, and only the "
+                "first one's is kept; give each node's number a name of its own"
+            )
+        return merged
+
+    def inherit_best(
+        self,
+        source: storage.Path,
+        until: int,
+        read: Callable[[storage.Path, int], best.Best | None],
+    ) -> None:
+        """Lets `KeepBest` start from the model that was best in another run at step `until`.
+
+        That run may have had other test data or another loss, so the model is evaluated again, and
+        logged at its own step. `read` is `Store.read_best`. All processes must call this.
+        """
+        watched = [each.metric for each in self._callbacks if isinstance(each, KeepBest)]
+        if not watched or (kept := read(source, until)) is None:
+            return
+        scores = self._evaluator.create()(*self._stacked(kept), kept.step)
+        if unknown := [metric for metric in watched if metric not in scores]:
+            warn(
+                f"result.best starts anew at step {until}, because {unknown[0]!r} cannot be "
+                f"computed for the best model of {source}; that model stays in its workdir"
+            )
+            return
+        if not self._log.has_evaluation(kept.step):
+            self._record(kept.step, scores, read_records(source))
+        self._keep(kept)
+
+    def rescore_best(self, read: Callable[[storage.Path | None], best.Best | None]) -> None:
+        """Evaluates the kept model again if its scores are outdated. See `inherit_best`."""
+        log, any_process = self._log, self._program.processes.any
+        if not any_process(self._outdated_until() >= 0):
+            return
+        kept = read(self._folder)
+        if (
+            kept is None or kept.step == self._program.settings.steps
+        ):  # The run evaluates that step.
+            return
+        if any_process(not log.has_evaluation(kept.step)):
+            evaluation, stacked = self._evaluator.create(), self._stacked(kept)
+            if (
+                self._program.settings.recalibrate_batches
+            ):  # The scores are those of new statistics.
+                mean = jax.tree.map(to_host, evaluation.mean_model(*stacked))
+                self._keep(best.Best(kept.step, array_names.named_leaves(mean)))
+            self._record(kept.step, evaluation(*stacked, kept.step), log.history)
+
+    def _outdated_until(self) -> int:
+        return max((each["step"] for each in self._log.history if OUTDATED in each), default=-1)
+
+    def _stacked(self, kept: best.Best) -> tuple[PyTree, PyTree]:
+        program = self._program
+        params, statistics = array_names.map_named(
+            kept.arrays.get, (program.model.params, program.model.statistics)
+        )
+        params = program.placement.spread(params, program.state_specs.params)
+        return params, program.placement.spread(statistics)
+
+    def _record(self, step: int, scores: dict[str, Any], earlier: list[dict[str, Any]]) -> None:
+        history = history_of(earlier)
+        for name in ("consensus_distance", "bytes_sent_per_node"):
+            scores[name] = history.get(name, {}).get(step, np.nan)
+        # The nodes' models of that step are gone, but a callback needs a score to start from.
+        watched = [getattr(each, "metric", None) for each in self._callbacks]
+        known = {k: x for k, x in scores.items() if k in watched or not k.endswith(OF_NODES)}
+        self._log.record(step, known)
+
+    def _keep(self, kept: best.Best) -> None:
+        if self._folder is None:
+            self.best = kept
+        elif not self._log.quiet:
+            best.write(self._folder, kept, self._checkpoint_steps())
+
+
+def _comparable(record: dict[str, Any]) -> dict[str, Any]:
+    if OUTDATED not in record:
+        return record
+    return {name: x for name, x in record.items() if not name.startswith("eval/")}
+
+
+def _is_true(value: object) -> bool:
+    """Returns whether a callback's return value is the boolean True, which stops the run.
+
+    Other truthy values do not count, such as the integer from `lambda p: file.write(...)`.
+    """
+    return value is True or (getattr(value, "dtype", None) == "bool" and bool(value))

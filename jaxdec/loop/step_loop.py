@@ -1,0 +1,270 @@
+"""Takes several steps of a small model in one call, because a call takes longer than its step."""
+
+import contextlib
+import functools
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+
+from jaxdec import data
+from jaxdec._arrays import tree_bytes
+from jaxdec.config.settings import Settings
+from jaxdec.errors import ConfigError
+from jaxdec.loop.data_order import DataOrder, Position
+from jaxdec.loop.reporter import intervals
+from jaxdec.loop.run_context import RunContext
+from jaxdec.run import device_memory
+from jaxdec.run.program import Program
+from jaxdec.run.run_data import RunData
+from jaxdec.workdir.state import TrainState
+from jaxdec.xla import footprint
+from jaxdec.xla.dispatch import Lifted
+from jaxdec.xla.per_node import Simulated
+from jaxdec.xla.small_programs import SmallProgram
+
+# With a larger batch for all nodes, the cost of a call no longer matters.
+MAX_BATCH_BYTES = 2**20
+# The most that the batches of one call hold, and the time that it should take at most.
+CALL_BYTES = 2**23
+CALL_SECONDS = 0.25
+
+Metrics = dict[str, jax.Array]
+Loader = Callable[[int, int], data.Batch]
+
+
+def suits(
+    program: Program, run_data: RunData, step: Lifted, state: TrainState, *others: Any
+) -> bool:
+    """Returns whether a run is small, is simulated under `jax.vmap`, and reads arrays.
+
+    The answer stays the same when the run is resumed, so that it continues with the same bits.
+
+    Args:
+      program: The run's program.
+      run_data: Its data.
+      step: Its step, `(state, batch, *others, phase=) -> (state, metrics)`.
+      state: Its state.
+      *others: The further arguments of the step.
+    """
+    if not isinstance(step, Simulated) or program.given_rounds or jax.process_count() > 1:
+        return False
+    if program.shares or not (program.is_small and run_data.reads_table):
+        return False
+    if tree_bytes(program.abstract_batch()) > MAX_BATCH_BYTES:
+        return False
+    batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), program.abstract_batch())
+    return step.is_one_program(state, batch, *others, phase=program.phases[0])
+
+
+def check_memory(program: Program, run_data: RunData) -> "StepLoop | None":
+    """Compiles what will train a run, and returns its loop if it has one.
+
+    Raises:
+      ConfigError: A program does not fit on the device.
+    """
+    step, state = program.train_step(), program.abstract_state()
+    others = step.abstract_others()
+    if not suits(program, run_data, step.lifted, state, *others):
+        size = device_memory.of_steps(program, program.phases[: program.settings.steps])
+        device_memory.check(program, size=size)
+        return None
+    loop = StepLoop(step.lifted, program)
+    device_memory.check(program, size=loop.peak_memory(state, *others))
+    return loop
+
+
+def loader(
+    run_data: RunData, start: int, loop: "StepLoop | None", position: Position | None = None
+) -> Loader:
+    """Returns a function that loads the batches of a call, given its first step and their number.
+
+    The calls must follow each other from step `start` on. Without a loop, each takes one step.
+    With a loop, it keeps the latest batches, so that they can be asked for ahead of time.
+    `position` says how much of the data the steps before `start` have used.
+    """
+    order = DataOrder(run_data, start, position)
+    if loop:
+        return functools.lru_cache(1)(order.of_steps)
+    batches = order.batches()
+    return lambda step, count: next(batches)
+
+
+class StepLoop:
+    """A jitted loop over a run's training step.
+
+    The number of steps is an argument, so the same code computes a step wherever a call begins.
+
+    Args:
+      step: The step of all nodes, `(state, batch, *others, phase=) -> (state, metrics)`.
+      program: The run's program.
+
+    Attributes:
+      capacity: The most steps in one call.
+    """
+
+    def __init__(self, step: Callable[..., tuple[TrainState, Metrics]], program: Program):
+        settings = program.settings
+        fitting = CALL_BYTES // max(1, tree_bytes(program.abstract_batch()))
+        # XLA would compile a different body for a loop of one step.
+        self.capacity = max(2, min(fitting, *intervals(settings)))
+        self._nodes = settings.nodes
+        self._batch = program.abstract_batch()
+        distinct, branches = np.unique(program.phases, return_inverse=True)
+        steps = [functools.partial(step, phase=phase) for phase in distinct.tolist()]
+        if len(steps) > 1 and settings.sync is None and not program.algorithm.has_method:
+            # Only gossip depends on the phase, so the rest of the step is compiled once.
+            steps = [functools.partial(step, phase=program.phases)]
+            branches = np.zeros(1, int)
+
+        def train_steps(
+            state: TrainState, batches: data.Batch, count: int, *others: Any
+        ) -> tuple[TrainState, Metrics]:
+            def take_step(state: TrainState, i: Any) -> tuple[TrainState, Metrics]:
+                batch = jax.tree.map(lambda x: x[i], batches)
+                branch = jnp.asarray(branches)[state.step % len(branches)]
+                return lax.switch(branch, steps, state, batch, *others)
+
+            def body(i: jax.Array, carry: tuple[TrainState, Metrics]) -> Any:
+                state, metrics = take_step(carry[0], i)
+                put = functools.partial(lax.dynamic_update_index_in_dim, index=i, axis=0)
+                return state, jax.tree.map(put, carry[1], metrics)
+
+            shapes = jax.eval_shape(take_step, state, 0)[1]
+            metrics = jax.tree.map(lambda x: jnp.zeros((self.capacity, *x.shape), x.dtype), shapes)
+            return lax.fori_loop(0, count, body, (state, metrics))
+
+        placement = program.placement
+        self._train_steps = SmallProgram(
+            train_steps, placement.platform, placement.compiler_options
+        )
+
+    def __call__(
+        self, state: TrainState, batches: data.Batch, *others: Any
+    ) -> tuple[TrainState, Metrics]:
+        """Takes one step per batch, and returns the new state and the metrics [capacity, nodes].
+
+        Args:
+          state: The state before these steps.
+          batches: The batches of consecutive steps, concatenated: [steps × nodes, examples, ...].
+          *others: The further arguments of the step.
+        """
+        return self._train_steps(*self._arguments(state, batches, *others))
+
+    def prepare(self, state: TrainState, *others: Any) -> None:
+        """Starts to compile the loop for such arguments, without waiting for that."""
+        batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._batch)
+        self._train_steps.prepare(*self._arguments(state, batch, *others))
+
+    def peak_memory(self, state: TrainState, *others: Any) -> int:
+        """Returns the bytes on the device during a call, which reuses what this compiles."""
+        batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._batch)
+        compiled = self._train_steps.compiled(*self._arguments(state, batch, *others))
+        return footprint.peak(footprint.buffers(compiled))
+
+    def of_runs(self, calls: Sequence[tuple[Any, ...]]) -> list[tuple[TrainState, Metrics]]:
+        """Makes one call for each tuple of arguments. On a CPU, they share the cores."""
+        started = [self._train_steps.start_on_next_core(*self._arguments(*each)) for each in calls]
+        return [results() for results in started]
+
+    def _arguments(self, state: TrainState, batches: data.Batch, *others: Any) -> tuple[Any, ...]:
+        count = len(jax.tree.leaves(batches)[0]) // self._nodes
+        return state, jax.tree.map(self._padded, batches), np.int32(count), *others
+
+    def _padded(self, x: np.ndarray) -> np.ndarray:
+        x = x.reshape(len(x) // self._nodes, self._nodes, *x.shape[1:])
+        if len(x) == self.capacity:
+            return x
+        padded = np.zeros((self.capacity, *x.shape[1:]), x.dtype)
+        padded[: len(x)] = x
+        return padded
+
+
+class Pace:
+    """Chooses how many steps each call takes.
+
+    A call ends where the run logs, evaluates or saves. It also ends after about `CALL_SECONDS`, so
+    that Ctrl-C and SIGTERM act promptly.
+
+    Args:
+      run: The run.
+      loop: Its loop, or None if each call takes one step.
+      clock: Returns the time in seconds.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        loop: StepLoop | None,
+        clock: Callable[[], float] = time.perf_counter,
+    ):
+        self._steps = settings.steps
+        self._intervals = intervals(settings)
+        # A profile shows calls, not the steps within them.
+        self._capacity = loop.capacity if loop and not settings.profile_steps else 1
+        self._clock = clock
+        self._began = clock()
+        self._finished = 0  # The steps before the latest call, which may still be running.
+        self._latest = 0
+
+    def next_count(self, step: int) -> int:
+        """Returns the number of steps for a call that starts now, after `step` steps."""
+        if not self._finished:  # The first call compiles.
+            self._began = self._clock()
+        in_time = int(self._finished * CALL_SECONDS / max(self._clock() - self._began, 1e-6))
+        until_due = min(each - step % each for each in self._intervals)
+        self._finished += self._latest
+        self._latest = max(1, min(in_time, until_due, self._steps - step, self._capacity))
+        return self._latest
+
+
+class SingleRun:
+    """The `lockstep.Stepper` of one run. `loop` is the result of `check_memory`, if that ran."""
+
+    def __init__(self, context: RunContext, loop: StepLoop | None = None):
+        run, state = context.run, context.state
+        self._run, self._step = run, run.program.train_step()
+        if loop is None and suits(
+            run.program, run.data, self._step.lifted, state, self._step.placed_frozen
+        ):
+            loop = StepLoop(self._step.lifted, run.program)
+            loop.prepare(state, self._step.placed_frozen)
+        self.loop = loop
+        self._state: Any = self._step.pack(state)
+        self._load = loader(run.data, int(state.step), loop, context.position)
+        self.next_count = Pace(run.settings, loop).next_count
+
+    @property
+    def note(self) -> str | None:
+        return self._step.note
+
+    def phase(self, step: int) -> int:
+        return 0 if self.loop else self._run.program.phases[step % len(self._run.program.phases)]
+
+    def load(self, run: int, step: int, count: int) -> data.Batch:
+        return self._load(step, count)
+
+    def load_ahead(self, step: int, count: int) -> None:
+        if self.loop:  # Single batches are prefetched anyway.
+            with contextlib.suppress(ConfigError):  # The call itself reports bad data.
+                self._load(step, count)
+
+    def put(self, batches: data.Batch) -> data.Batch:
+        return batches if self.loop else self._run.program.put_batch(batches)
+
+    def __call__(self, batches: Mapping[int, data.Batch], step: int) -> Metrics:
+        if self.loop:
+            self._state, metrics = self.loop(self._state, batches[0], self._step.placed_frozen)
+        else:
+            self._state, metrics = self._step(self._state, batches[0], phase=self.phase(step))
+        return metrics
+
+    def metrics(self, result: Metrics) -> dict[int, Metrics]:
+        return {0: result}
+
+    def state(self, run: int) -> TrainState:
+        return self._step.unpack(self._state)

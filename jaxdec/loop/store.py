@@ -1,0 +1,266 @@
+"""Keeps a run's checkpoints, metrics and best model, and finds the state from which it starts."""
+
+import contextlib
+import math
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple, TypeVar
+
+from jaxdec import storage
+from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
+from jaxdec.loop import data_order, tuning_checks
+from jaxdec.loop.identity import fingerprint
+from jaxdec.loop.reporting import scoring
+from jaxdec.loop.reporting.metrics import read_records
+from jaxdec.loop.results.collect import collect_result
+from jaxdec.loop.results.result import Result, with_best
+from jaxdec.loop.resuming import frozen, restore
+from jaxdec.migration import arrays as array_migration
+from jaxdec.migration import runs as migration
+from jaxdec.run.run import Run
+from jaxdec.workdir import best, lock, stored, workdir
+from jaxdec.workdir.checkpoint import (
+    Checkpoints,
+    InMemory,
+    Window,
+    check_locks,
+    keep_existing,
+)
+from jaxdec.workdir.state import TrainState
+from jaxdec.workdir.stored import Saved
+
+T = TypeVar("T")
+Note = Callable[[str], None]
+
+
+class Start(NamedTuple):
+    """The point from which a run trains."""
+
+    state: TrainState
+    window: Window  # The restored metrics that are not logged yet.
+    bytes_sent: float | None = None  # Per node so far, if the checkpoint says.
+    position: data_order.Position | None = None  # In the data, if there is a checkpoint.
+
+
+class Store:
+    """Where a run is kept: in a workdir that all of its processes see, or in memory.
+
+    A run calls `open`, `start` and `result`, in this order and on all processes. An engine whose
+    processes have separate disks has a subclass.
+
+    Attributes:
+      run: The run. After `open`, it has the frozen parameters that were saved with it.
+      folder: The workdir, or None if nothing is written.
+      source: The checkpoint of another run from which this one starts, if `restore` names one.
+      checkpoints: Saves the state, once the run has started.
+      records: The logged metrics, once the run has ended.
+      kept: The model that a callback such as `KeepBest` selected, if there is no workdir.
+      measured: The figures that the training loop returned. Setting them finishes the run.
+      summary: The summary, which is empty until the run has finished.
+    """
+
+    run: Run
+    folder: storage.Path | None
+    source: restore.Source | None = None
+    checkpoints: Checkpoints | InMemory
+    records: list[dict[str, Any]]
+    kept: best.Best | None = None
+    measured: dict[str, Any] | None = None
+    summary: dict[str, Any]
+    _saved_config: dict[str, Any]  # Some fields of the run whose checkpoint this one starts from.
+
+    def __init__(self, run: Run, folder: storage.Path | None):
+        if folder is not None:
+            storage.check_holds_arrays(folder, f"--workdir={folder}")
+        self.run, self.folder = run, folder
+        self.checkpoints, self.records, self.summary = InMemory(), [], {}
+
+    @contextlib.contextmanager
+    def open(self) -> Iterator[bool]:
+        """Checks and locks the workdir, and yields whether its run has already finished."""
+        config, folder = self.run.config, self.folder
+        # Once a run has its own checkpoint, the source of `restore` may have been deleted.
+        if self.run.settings.restore is not None and self._newest() is None:
+            self.source = restore.locate_source(config, self.run.program.abstract_state())
+            restore.conversion_from(self.source, self.run)  # Raises before the workdir is created.
+            self.run = self._with_frozen(self.source.folder)
+            self._saved_config = self._config_in(self.source.folder)
+        if tokens := tuning_checks.untrained_tokens(self.run):
+            has_begun = self.source is not None or self._newest() is not None
+            tuning_checks.refuse_untrained(tokens, self.run.program, has_begun=has_begun)
+        if folder is None:
+            yield False
+            return
+        summary = self._create(folder)
+        if summary is not None:
+            self._check_task(folder, finished=True)
+            self.run, self.summary = self._with_frozen(folder), summary
+            self.records = self.agreed(read_records(folder))
+            self._open_finished(folder)
+            yield True
+            return
+        self.on_each_disk(lambda: check_locks(folder), ConfigError)
+        with lock.locked(folder, self.on_each_disk):
+            self._check_task_and_scoring(folder)
+            if self.source is None:
+                self._saved_config = self._config_in(folder)
+            self.on_each_disk(lambda: workdir.record_size(folder, config), CheckpointError)
+            self._prepare(folder)
+            if every := self.run.settings.keep_every:
+                exact = self.run.settings.traits.is_synchronous
+                self.on_each_disk(
+                    lambda: keep_existing(folder, every, exact=exact), CheckpointError
+                )
+            self.run = self._with_frozen(folder)
+            yield False
+
+    def start(self, note: Note) -> Start:
+        """Returns the state of the newest checkpoint, or else of `source`, or else a new one."""
+        run = self.run
+
+        def resume(saved: Saved) -> Start:
+            like = array_migration.as_saved(run.program.abstract_state(), set(saved.names()))
+            state = restore.resumed_state(
+                run.program, saved.restore, saved.step, saved.nodes, note, like
+            )
+            # After a resize, the metrics that were not logged yet belong to the former nodes.
+            window = saved.window() if saved.nodes == run.settings.nodes else []
+            return self._start_from(saved, state, window)
+
+        start = resumed = self.read_newest(resume, note)
+        if start is None and self.source is not None:
+            saved = self._open_source(self.source)
+            source = restore.Source(self.source.folder, saved.step, saved.nodes)
+            saved.verify()
+            state, line = restore.restored_state(source, run, saved.restore)
+            note(line)
+            start = self._start_from(saved, state, [])
+        start = start or Start(run.program.initial_state(), [])
+        if (step := int(start.state.step)) and run.data.draws_in_order:
+            count = data_order.DataOrder(run.data, step, start.position).index(step)
+            note(f"skipping the first {count} batches of train, which were already used")
+        if self.folder is not None:
+            self.checkpoints = self._writer(self.folder, step, is_saved=resumed is not None)
+        return start
+
+    def _start_from(self, saved: Saved, state: TrainState, window: Window) -> Start:
+        return Start(state, window, saved.log().get("bytes_sent"), self._position(saved))
+
+    def _position(self, saved: Saved) -> data_order.Position:
+        # Asynchronous engines record no position.
+        fields = saved.log().get("data") or {"nodes": saved.nodes}
+        return data_order.Position.from_json(fields, saved.step, self._saved_config)
+
+    def _config_in(self, folder: storage.Path) -> dict[str, Any]:
+        def read() -> dict[str, Any]:
+            config = workdir.read_config(folder, str(folder))
+            return {name: config[name] for name in ("batch_size", "skip_batches")}
+
+        return self.run.processes.on_first(read, ConfigError)
+
+    def read_newest(self, read: Callable[[Saved], T], note: Note) -> T | None:
+        """Calls `read` with the newest intact checkpoint. Returns None if there is no checkpoint.
+
+        Damaged checkpoints are moved aside, provided that an earlier one exists.
+        """
+        saved, folder, processes = self._newest(), self.folder, self.run.processes
+        while saved is not None:
+            damage = ""
+            try:
+                saved.verify()
+                if processes.count == 1:  # Without checksums, only reading reveals damage.
+                    return read(saved)
+            except DamagedCheckpointError as error:
+                damage = str(error)
+            found = processes.gather(damage)
+            if not (damage := processes.on_first(lambda: max(found), CheckpointError)):  # noqa: B023
+                return read(saved)
+            assert folder is not None
+            step, saved = saved.step, self._find(folder, before=saved.step)
+            # A bucket cannot move a folder atomically.
+            if saved is None or storage.is_remote(folder):
+                raise DamagedCheckpointError(damage)
+            aside = self.on_each_disk(lambda: stored.set_aside(folder, step), CheckpointError)  # noqa: B023
+            note(f"the checkpoint of step {step} is damaged and was moved to {aside}: {damage}")
+        return None
+
+    def result(self) -> Result:
+        """Returns the result of the finished run."""
+        return with_best(self._collect(), self.read_best(self.folder))
+
+    def agreed(self, records: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Returns the run's logged metrics, given those that this process has read."""
+        return records
+
+    def read_best(self, folder: storage.Path | None, until: float = math.inf) -> best.Best | None:
+        """Returns the model that was best at step `until`, from a workdir or else from memory."""
+        return self.kept if folder is None else best.read(folder, until)
+
+    def rewind_best(self, folder: storage.Path, step: int) -> None:
+        """Makes the model that was best at `step` the workdir's best model again."""
+        self.on_each_disk(lambda: best.rewind(folder, step), CheckpointError)
+
+    @property
+    def is_owner(self) -> bool:
+        """Whether this process writes the files that concern the whole run, on its disk."""
+        return self.run.processes.is_first
+
+    def on_each_disk(self, f: Callable[[], Any], error: type[Exception]) -> Any:
+        """Calls `f` once per copy of the workdir. All get a JSON result, or raise its `error`."""
+        return self.run.processes.on_first(f, error)
+
+    def _open_finished(self, folder: storage.Path) -> None:
+        self.checkpoints = Checkpoints(folder, read_only=True)
+
+    def _with_frozen(self, folder: storage.Path) -> Run:
+        return frozen.restored(self.run, folder)
+
+    def _find(self, folder: storage.Path, before: float = math.inf) -> Saved | None:
+        """Opens a workdir's newest checkpoint before step `before`, if it has one."""
+        found = stored.steps(folder)
+        step = max((each for each in found if each < before), default=None)
+        return None if step is None else stored.StoredState(folder, step, found[step])
+
+    def _newest(self) -> Saved | None:
+        return None if self.folder is None else self._find(self.folder)
+
+    def _open_source(self, source: restore.Source) -> Saved:
+        return stored.StoredState(source.folder, source.step)
+
+    def _create(self, folder: storage.Path) -> dict[str, Any] | None:
+        """Creates or checks the workdir, and returns its summary if the run has finished."""
+        config = self.run.config
+        return self.on_each_disk(lambda: workdir.create_or_resume(folder, config), ConfigError)
+
+    def _check_task(self, folder: storage.Path, *, finished: bool) -> None:
+        run = self.run
+        run.processes.on_first(
+            lambda: migration.check_rules(run.data, folder, finished=finished), ConfigError
+        )
+        fingerprint.check(run, folder, self, finished=finished)
+
+    def _check_task_and_scoring(self, folder: storage.Path) -> None:
+        """Updates fingerprint.json, and marks outdated scores. It needs the former config.json."""
+        path, before = folder / fingerprint.FILE, {}
+        self.on_each_disk(lambda: before.update(workdir.read_or_empty(path)), CheckpointError)
+        self._check_task(folder, finished=False)
+
+        def mark() -> None:
+            differs = fingerprint.scores_differ(before, workdir.read_or_empty(path))
+            scoring.mark(self.run, folder, has_other_task=differs)
+
+        self.on_each_disk(mark, CheckpointError)
+
+    def _prepare(self, folder: storage.Path) -> None:
+        """Writes what the workdir needs besides its config."""
+        frozen.save(self.run.program, folder)
+
+    def _writer(self, folder: storage.Path, step: int, *, is_saved: bool) -> Checkpoints | InMemory:
+        """Returns the writer for a run that starts at `step`, which may be saved already."""
+        settings = self.run.settings
+        is_shared = settings.algorithm.keeps_nodes_equal
+        return Checkpoints(folder, keep_every=settings.keep_every, start=step, is_shared=is_shared)
+
+    def _collect(self) -> Result:
+        run, kept = self.run, self.checkpoints
+        saved = kept.state if isinstance(kept, InMemory) else stored.latest(kept.workdir)
+        return collect_result(run, self.folder, saved, self.records, self.summary)

@@ -1,0 +1,1 @@
+"""Measures a cluster and predicts step times on it, for `jaxdec calibrate` and `jaxdec plan`."""

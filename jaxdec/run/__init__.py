@@ -1,0 +1,1 @@
+"""Builds a run from a config: its data, program, evaluator and traffic."""

@@ -1,0 +1,480 @@
+"""Builds a run from a config: its model, data, optimizer and training step."""
+
+import dataclasses
+import functools
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+import optax
+from ml_collections import ConfigDict
+
+from jaxdec import data, nodes
+from jaxdec._typing import PyTree
+from jaxdec.config import communication, factories, sharing, validate
+from jaxdec.config.settings import BuiltinData, Settings, resolve, resolve_data
+from jaxdec.config.task import Task, load
+from jaxdec.console import screen
+from jaxdec.data import sources
+from jaxdec.data.normalize import Normalizer
+from jaxdec.data.shards import Shards
+from jaxdec.distributed.placement import REPLICATED, Placement
+from jaxdec.errors import ConfigError, warn
+from jaxdec.gossip import Gossip
+from jaxdec.models import blocks, builders, sharding
+from jaxdec.models.gpt import Gpt
+from jaxdec.models.node_mesh import has_stacked
+from jaxdec.models.pure import Pure, with_master_weights
+from jaxdec.models.sharding import Annotation
+from jaxdec.run import balance, device_memory, node_starts, precision
+from jaxdec.run.initialization import (
+    frozen_initializer,
+    initializes_infinite,
+)
+from jaxdec.run.optimizer import calling, hierarchy, muon_run
+from jaxdec.run.optimizer.algorithm import Algorithm, Factory
+from jaxdec.run.processes import JAX_PROCESSES, Processes
+from jaxdec.run.program import Program, nodes_of, weight_bytes
+from jaxdec.run.run import Run
+from jaxdec.run.run_data import RunData
+from jaxdec.run.tasks.builtin import make_task
+from jaxdec.run.tasks.objective import WEIGHT, Objective, objective
+from jaxdec.run.tasks.used_columns import columns_read
+from jaxdec.topology import isolated
+
+
+def build(
+    config: ConfigDict,
+    task: Task | None = None,
+    optimizer: Callable[[Gossip], optax.GradientTransformationExtraArgs] | None = None,
+    *,
+    abstract: bool = False,
+    devices: Sequence[jax.Device] | None = None,
+    lazy: bool = False,
+    outer: Factory | None = None,
+    graphs: Callable[[int], Any] | None = None,
+    labels: Sequence[Hashable] | None = None,
+    processes: Processes = JAX_PROCESSES,
+    user_data: sources.UserData | None = None,
+    host_of: Mapping[jax.Device, int] | None = None,
+    like: Run | None = None,
+) -> Run:
+    """Validates a config and builds its run.
+
+    Args:
+      config: The config.
+      task: The model, loss and data. If None, they come from the config.
+      optimizer: The factory of a custom optimizer, as returned by `own_algorithm`.
+      abstract: Whether to use only the shapes of a built-in dataset and model. Such a run can be
+        lowered but not trained.
+      devices: The devices for the mesh. Defaults to `jax.devices()`. If the run is only compiled,
+        they may describe hardware that this machine does not have.
+      lazy: Whether to skip initializing the weights, because a checkpoint will replace them.
+      outer: The factory of a custom outer optimizer. As in DiLoCo, that optimizer updates the model
+        when nodes synchronize after several local steps.
+      graphs: The topology, if it is a function of the step.
+      labels: The labels of `graphs`, or of the graph in `config.topology.graph`.
+      processes: The processes of the run. If each has one node, it builds only that node.
+      user_data: The task's data, if an earlier run has opened it and may have read from it.
+      host_of: The host of each of `devices`. Defaults to the hosts of the running job.
+      like: A run whose model, loss and optimizer compute the same. If only the seeds of the configs
+        differ, the optimizer is not traced again. The weights and the data are never shared.
+
+    Raises:
+      ConfigError: The config or task is invalid.
+    """
+    settings, builtin = validate.validate(config, abstract=abstract, devices=devices, graphs=graphs)
+    settings = dataclasses.replace(settings, is_one_node=processes.node is not None)
+    config = settings.config
+    rebuild = functools.partial(
+        build,
+        task=task,
+        optimizer=optimizer,
+        outer=outer,
+        graphs=graphs,
+        labels=labels,
+        processes=processes,
+    )
+    if labels is not None:
+        labelled = dataclasses.replace(settings.topology, labels=tuple(labels))
+        settings = dataclasses.replace(settings, topology=labelled)
+    trains = not (abstract or lazy)
+    checks_memory = trains and device_memory.limit() is not None
+    if checks_memory and task is None and builtin and config.model.pretrained is not None:
+        _check_outline(config, builtin, functools.partial(rebuild, abstract=True, devices=devices))
+        checks_memory = False
+    # A peer's anchor is on the host, where the initial weights would be one more model.
+    is_new = task is None and builtin is not None and config.model.pretrained is None
+    defers = _is_sharded(settings) or (is_new and settings.traits.uses_hub)
+    task, dataset, parts = _task_and_data(
+        _for_devices(config, devices),
+        task,
+        builtin,
+        abstract=abstract,
+        lazy=lazy or defers,
+        own=user_data,
+        labels=settings.topology.labels,
+    )
+    if isinstance(task.train, Shards):
+        task.train.check_order(settings.topology.row_labels)
+    given_model = task.model
+    placement = _place(settings, devices)
+    first_node = nodes_of(placement, processes)[:1]
+    task, made = _objective(settings, task, dataset, parts, first_node, lazy=defers or not trains)
+    shapes = builtin.batch_shapes if builtin else 1
+    if _shares_devices(settings, made, shapes):
+        settings = sharing.divided(settings, jax.device_count())
+        placement = _place(settings, None)
+    specs = parameter_specs(settings, task.model, made.pure.params, made.pure.annotations)
+    frozen_specs = parameter_specs(settings, task.model, made.pure.frozen, made.pure.annotations)
+    if isinstance(dataset, sources.UserData):
+        read = functools.partial(columns_read, made, settings.node_batch_size)
+        dataset.normalizer.set_columns_read(read)
+        if trains and made.pure.initialize:
+            has_infinite = initializes_infinite(made.pure, placement, specs)
+            made = dataclasses.replace(made, has_infinite=has_infinite)
+    settings = settings.for_model(assigns=bool(made.assigned), has_infinite=made.has_infinite)
+    gossip = _gossip(settings, made, placement, specs)
+    if like is not None and _without_seed(like.config) == _without_seed(settings.config):
+        algorithm = dataclasses.replace(like.program.algorithm, settings=settings)
+    else:
+        like = None
+        algorithm = make_algorithm(settings, optimizer, made, gossip, outer, shapes)
+    run_data = RunData(settings, dataset, parts, placement, processes)
+    program = Program(
+        settings,
+        made,
+        algorithm,
+        gossip,
+        placement,
+        processes,
+        batches=run_data.batch_shapes,
+        count_examples=run_data.count_examples,
+        model_name=_model_name(settings, task),
+        origin=task.model.origin if type(task.model) is Gpt else None,
+        frozen_specs=frozen_specs if _is_sharded(settings) else REPLICATED,
+        like=like.program if like else None,
+    )
+    run = Run(config, task, program, run_data, rebuild, like)
+    run = _with_hierarchy(run, specs, devices, host_of)
+    if settings.algorithm.name in muon_run.NAMES:
+        run = run.with_program(algorithm=muon_run.for_model(run.program.algorithm, made))
+    run = balance.with_given_shares(run)
+    if trains and isinstance(given_model, sources.EachNode):
+        run = _with_starts(run, given_model.load)
+    _check(run, checks_memory=checks_memory)
+    if (
+        trains
+        and not defers
+        and placement.platform != "cpu"
+        and device_memory.weights_fit(run.program)
+    ):
+        # The step, the evaluation and the result then share one copy.
+        return run.with_frozen(Placement(1).replicate(run.program.model.frozen))
+    return _with_placed_frozen(run, frozen_specs) if defers and not abstract else run
+
+
+def _model_name(settings: Settings, task: Task) -> str:
+    """Returns the name of a built-in model, or the class name of a custom one."""
+    return settings.model_name or type(task.model).__name__
+
+
+def make_algorithm(
+    settings: Settings,
+    own: Factory | None,
+    objective: Objective,
+    gossip: Gossip,
+    own_outer: Factory | None = None,
+    batch_shapes: int = 1,
+) -> Algorithm:
+    """Returns a run's `Algorithm`.
+
+    `own` and `own_outer` create the user's optimizer and outer optimizer, and are None for named
+    ones. Each of the `batch_shapes` needs its own compiled steps.
+    """
+    if settings.sync is not None:
+        with factories.as_config_error():
+            settings.sync.assign(objective.pure.params)
+    if objective.spans_nodes and settings.nodes > 1:
+        warn(
+            "the model or loss uses axis_name='node', and the bytes sent leave out what it sends "
+            "over that axis; to compare methods by their bytes, use axis_name=None"
+        )
+    may_average_gradients = settings.algorithm.name in (*factories.ALL_REDUCING, factories.OWN)
+    extra_args = (WEIGHT,) if may_average_gradients and WEIGHT in objective.metrics else ()
+    algorithm = Algorithm(settings, own, None, extra_args, settings.sync, own_outer)
+    if own is None and own_outer is None and not algorithm.has_method:
+        return algorithm.adapted(objective, gossip)
+    return calling.find(algorithm, objective, gossip, batch_shapes)
+
+
+def _check_outline(config: ConfigDict, builtin: BuiltinData, outline: Callable[..., Run]) -> None:
+    """Checks the memory for a published model before its weights, which may not fit, are read."""
+    sized = config.copy_and_resolve_references()
+    sized.data.context = builtin.dataset.input_shape[0]
+    outlined = outline(sized)
+    if jax.process_count() == 1 or not device_memory.weights_fit(outlined.program):
+        device_memory.check(outlined.program, outline)
+
+
+def _shares_devices(settings: Settings, made: Objective, batch_shapes: int) -> bool:
+    size = weight_bytes(made.pure, settings.nodes)
+    # Each device would repeat the convolutions that follow a collective in the model.
+    return sharing.pays(settings, size, batch_shapes) and not made.spans_nodes
+
+
+def _gossip(settings: Settings, made: Objective, placement: Placement, specs: PyTree) -> Gossip:
+    return communication.make_gossip(
+        settings,
+        platform=placement.platform,
+        specs=specs,
+        size=made.pure.bytes,
+        scans_layers=has_stacked(made.pure.params) or made.repeats_overflows,
+    )
+
+
+def _with_hierarchy(
+    run: Run,
+    specs: PyTree,
+    devices: Sequence[jax.Device] | None,
+    host_of: Mapping[jax.Device, int] | None,
+) -> Run:
+    """Returns the run with hierarchical gossip, if its graph, algorithm and hosts allow that."""
+    settings = hierarchy.chosen(run.program.algorithm, run.program.objective, devices, host_of)
+    if settings is run.settings:
+        return run
+    algorithm = dataclasses.replace(run.program.algorithm, settings=settings)
+    return run.with_program(
+        settings=settings,
+        gossip=_gossip(settings, run.program.objective, run.program.placement, specs),
+        algorithm=algorithm,
+        placement=_place(settings, devices),
+    )
+
+
+def _check(run: Run, *, checks_memory: bool) -> None:
+    """Checks what needs the whole run, before a workdir is created."""
+    settings = run.settings
+    if settings.graph_is_data or settings.has_masses:
+        run.traffic.mean_bytes_sent()  # This reads and checks all graphs.
+    is_peer = settings.traits.uses_hub
+    precision.warn_of_dtype(run.program.objective, run.program.placement.device, is_peer=is_peer)
+    # The engine of one program checks the memory, once all processes have built the same run.
+    is_later = settings.traits.is_one_program and (
+        run.program.origin is None or jax.process_count() > 1
+    )
+    if (
+        checks_memory
+        and not is_later
+        and (run.program.origin or not device_memory.is_tiny(run.program))
+    ):
+        device_memory.check(run.program)
+
+
+def _with_placed_frozen(run: Run, specs: PyTree) -> Run:
+    """Returns the run with one sharded copy of its frozen parameters, for step and evaluation."""
+    model = run.program.model
+    if not jax.tree.leaves(model.frozen):
+        return run
+    if model.initialize is None:
+        return run.with_frozen(run.program.placement.replicate(model.frozen, specs))
+    return run.with_frozen(frozen_initializer(model, run.program.placement, specs)())
+
+
+def _without_seed(config: ConfigDict) -> dict[str, Any]:
+    return config.to_dict() | {"seed": None}
+
+
+def _with_starts(run: Run, model_of_node: Callable[[int], Any]) -> Run:
+    """Returns the run with the initial weights that `model_of_node` gives each of its nodes."""
+    node_starts.check_supported(run.program.algorithm, run.program.gossip, run.program.model.params)
+    batch = run.program.batches[0]
+
+    def objective_of_node(node: int) -> Objective:
+        options: Any = {"seed": run.settings.seed, "trainable": run.task.trainable}
+        made = objective(model_of_node(node), run.task.loss, batch, **options)
+        return dataclasses.replace(made, pure=with_master_weights(made.pure))
+
+    starts = node_starts.read(objective_of_node, run.program.own_nodes, batch)
+    return run.with_program(starts=starts)
+
+
+def model_of(config: ConfigDict) -> tuple[str, Pure]:
+    """Returns (model name, model) for a config.
+
+    A built-in model is not initialized: its weights are placeholders with only a shape and dtype.
+    """
+    name, made = objective_of(config)
+    return name, made.pure
+
+
+def objective_of(config: ConfigDict) -> tuple[str, Objective]:
+    """Like `model_of`, but returns the model together with its loss."""
+    settings = resolve(config, isolated(config.nodes))  # The model does not depend on the graph.
+    config = settings.config
+    builtin = None if config.task.file else resolve_data(config, settings, abstract=True)
+    task, dataset, parts = _task_and_data(config, None, builtin, abstract=True)
+    task, made = _objective(settings, task, dataset, parts, [0], lazy=True)
+    return _model_name(settings, task), made
+
+
+def _for_devices(config: ConfigDict, devices: Sequence[jax.Device] | None) -> ConfigDict:
+    """Chooses the dtype "auto" for `devices`, which this machine need not have."""
+    if devices and config.model.dtype == "auto":
+        config = config.copy_and_resolve_references()
+        config.model.dtype = blocks.fast_dtype(devices[0])
+    return config
+
+
+def _is_sharded(settings: Settings) -> bool:
+    return settings.mesh.model > 1 and (settings.lift == "mesh" or settings.is_one_node)
+
+
+def parameter_specs(
+    settings: Settings, model: Any, params: PyTree, annotations: dict[str, Annotation] | None = None
+) -> PyTree:
+    """Returns PartitionSpecs that shard `params` over the mesh axis "model".
+
+    Returns None if the run does not shard its model.
+    """
+    mesh = settings.mesh
+    if not _is_sharded(settings):
+        return None
+    # On a mesh with all three axes, a newer XLA aborts on a lookup in a sharded embedding.
+    has_three_axes = mesh.data > 1 and settings.nodes > 1 and not settings.is_one_node
+    splits = not has_three_axes or jax.__version_info__ < (0, 11)
+    with factories.as_config_error():
+        return sharding.specs(model, params, mesh.model, mesh.model_parallel, annotations, splits)
+
+
+def _task_and_data(
+    config: ConfigDict,
+    task: Task | None,
+    builtin: BuiltinData | None,
+    *,
+    abstract: bool,
+    lazy: bool = False,
+    own: sources.UserData | None = None,
+    labels: Sequence[Hashable] | None = None,
+) -> tuple[Task, data.Dataset | sources.UserData, Sequence[np.ndarray]]:
+    """Returns (task, dataset, indices of each node's training examples) for a run.
+
+    A task bundles the model, loss and data. Two flags apply to a built-in model: `abstract`
+    replaces the weights with their shapes, and `lazy` postpones initializing the weights. `own` is
+    the user's data, if it is open already. For `labels`, see `build`.
+    """
+    if task is None and builtin is not None:
+        task = make_task(config, builtin.dataset, abstract=abstract, lazy=lazy)
+        return task, builtin.dataset, builtin.parts
+    task = load(config) if task is None else task
+    if own is None:
+        note = functools.partial(screen(quiet=jax.process_index() > 0).print, soft_wrap=True)
+        train = task.train
+        if labels is not None and isinstance(train, Shards):
+            train = train.matched(labels)
+        own = sources.UserData(
+            train,
+            None,
+            config.batch_size,
+            config.eval_examples,
+            Normalizer(note),
+            config.nodes,
+            has_workers=bool(config.data.workers),
+        )
+    validate.check_data(config, own)
+    return task, own, factories.make_partition(config, own)
+
+
+def _objective(
+    settings: Settings,
+    task: Task,
+    dataset: data.Dataset | sources.UserData,
+    parts: Sequence[np.ndarray],
+    nodes: Sequence[int],
+    *,
+    lazy: bool,
+) -> tuple[Task, Objective]:
+    """Returns the task and its `Objective`, which is the model and loss as a pure function.
+
+    If `task.model` is a function that builds a model, the returned task holds the built model.
+    `parts[i]` holds the indices of node i's training examples. The batch shapes are found by
+    reading the data of the nodes in `nodes`. With `lazy`, no parameters are placed on devices yet.
+    """
+    batch = settings.batches(dataset, parts, nodes).abstract()
+    if isinstance(dataset, sources.UserData) and not dataset.test_sets:
+        dataset.add_test(task.test, batch)
+        if dataset.own_test_sets:
+            validate.check_own_tests(settings)
+    if isinstance(task.model, sources.EachNode):
+        task = dataclasses.replace(task, model=task.model.load(0))
+    made = objective(
+        task.model, task.loss, batch, seed=settings.seed, trainable=task.trainable, lazy=lazy
+    )
+    if made.spans_nodes:
+        validate.check_axis_spans_nodes(settings)
+    pure = made.pure
+    on_host = not lazy and (settings.is_one_node or jax.default_backend() != "cpu")
+    if on_host:  # This frees one model's device memory.
+        pure = pure._replace(params=jax.device_get(pure.params))
+    if on_host or builders.is_builder(task.model):
+        task = dataclasses.replace(task, model=pure.bind(pure.params, pure.statistics, pure.frozen))
+    made = dataclasses.replace(made, pure=with_master_weights(pure))
+    may_scale = settings.config.scale_float16_loss and not settings.traits.uses_hub
+    if not (may_scale and precision.needs_loss_scale(made, batch)):
+        return task, made
+    # These forms of Adam and SGD tolerate a rare gradient of zeros, and a loop around the gradient
+    # would cost them overlap. A user's loss may overflow for many steps in a row.
+    takes_zeros = settings.algorithm.name in (*factories.OVERLAPPING, "allreduce")
+    repeats = isinstance(dataset, sources.UserData) or not takes_zeros
+    return task, precision.with_loss_scale(made, repeats=repeats)
+
+
+def _place(settings: Settings, devices: Sequence[jax.Device] | None) -> Placement:
+    placement = _assign_devices(settings, devices)
+    return dataclasses.replace(placement, disable_passes=settings.disable_passes)
+
+
+def _assign_devices(settings: Settings, devices: Sequence[jax.Device] | None) -> Placement:
+    if (
+        settings.is_one_node
+        and not settings.traits.has_workers
+        and settings.mesh.devices_per_node > 1
+    ):
+        sizes = settings.mesh
+        if sizes.devices_per_node > jax.local_device_count():
+            raise ConfigError(
+                f"config.mesh.data={sizes.data} × config.mesh.model={sizes.model} devices are "
+                f"needed per process, but found {jax.local_device_count()}; lower these two "
+                f"fields, or on CPU set JAX_NUM_CPU_DEVICES={sizes.devices_per_node}"
+            )
+        mesh = nodes.make_mesh(1, 1, sizes.data, sizes.model)
+        placement = Placement(1, mesh, sizes.batch_axes)
+    elif settings.lift == "simulate":
+        placement = Placement(
+            1 if settings.is_one_node else settings.nodes, vmapped=settings.vmapped
+        )
+        options = communication.single_device_options(settings, placement.platform)
+        return dataclasses.replace(placement, compiler_options=options)
+    else:
+        mesh = nodes.make_mesh(**settings.mesh.sizes, devices=devices)
+        placement = Placement(
+            settings.nodes, mesh, settings.mesh.batch_axes, vmapped=settings.vmapped
+        )
+    options = communication.compiler_options(settings, placement.platform)
+    placement = dataclasses.replace(placement, compiler_options=options)
+    if settings.compiler_options is not None:
+        _check_options(settings.compiler_options, placement)
+    return placement
+
+
+def _check_options(text: str, placement: Placement) -> None:
+    """Checks that XLA accepts the compiler options in `text`, by compiling a trivial function."""
+    number = placement.abstract(np.zeros([], np.float32))
+    try:
+        placement.lift(lambda x: x, donate_argnums=()).lower(number).compile()
+    except jax.errors.JaxRuntimeError as error:
+        raise ConfigError(
+            f"config.compiler_options={text!r}: {str(error).splitlines()[0]}; use options that "
+            f"XLA supports in jaxlib {jax.lib.__version__}"
+        ) from error

@@ -1,0 +1,292 @@
+"""Compares the memory that the compiler plans for a training step with that of the device."""
+
+import contextlib
+import copy
+import itertools
+import math
+import os
+import warnings
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import jax
+import numpy as np
+from ml_collections import ConfigDict
+
+from jaxdec._arrays import tree_bytes
+from jaxdec.config import factories
+from jaxdec.console import screen
+from jaxdec.data.chats import conversations
+from jaxdec.distributed import engine_table, hosts
+from jaxdec.errors import ConfigError, warn
+from jaxdec.gossip import references
+from jaxdec.run import peer_step, precision
+from jaxdec.run.gradient import make_gradient
+from jaxdec.run.program import Program
+from jaxdec.run.run import Run
+from jaxdec.workdir.state import state_shapes
+from jaxdec.xla import cache, internals
+from jaxdec.xla.dispatch import Lifted
+from jaxdec.xla.footprint import buffers, peak
+from jaxdec.xla.per_node import Simulated
+from jaxdec.xla.platforms import host_device
+
+FRACTION = "XLA_CLIENT_MEM_FRACTION"  # The share of a GPU's memory that JAX takes.
+_DEPRECATED_FRACTION = "XLA_PYTHON_CLIENT_MEM_FRACTION"
+# JAX's default share, and one that still leaves room for NCCL.
+DEFAULT_GPU_FRACTION, MAX_GPU_FRACTION = 0.75, 0.9
+_SHORTEST_ROW = 256
+_TINY = 2**-12  # A share of the memory so small that no ordinary step would exceed the rest.
+
+
+def limit() -> int | None:
+    """Returns the bytes that a step can rely on, or None if the device has no limit, like a CPU."""
+    card = _card_beyond_pool()
+    return int(DEFAULT_GPU_FRACTION * card) if card else _stats().get("bytes_limit")
+
+
+def _stats() -> dict[str, int]:
+    return jax.local_devices()[0].memory_stats() or {}
+
+
+def _card_beyond_pool() -> int:
+    """Returns a GPU's whole memory if JAX may add the rest of it to its first pool, and else 0."""
+    stats = _stats()
+    is_gpu = "pool_bytes" in stats and jax.default_backend() == "gpu"
+    return stats.get("bytes_limit", 0) if is_gpu and internals.gpu_pool_grows() else 0
+
+
+def room_for(tree: Any) -> contextlib.AbstractContextManager[Any]:
+    """Makes the CPU the default device, if a copy of `tree` would nearly fill the usual one."""
+    return contextlib.nullcontext() if has_room_for(tree) else jax.default_device(host_device())
+
+
+def has_room_for(tree: Any) -> bool:
+    """Returns whether a copy of `tree` would leave some of the device's memory free."""
+    free = (limit() or math.inf) - _stats().get("bytes_in_use", 0)
+    return tree_bytes(tree) <= MAX_GPU_FRACTION * max(free, 0)
+
+
+def needed(program: Program) -> int:
+    """Returns the bytes on each device for a step of `program`, whose weights may be shapes.
+
+    If the engine's step is several programs, the figure is that of a node's gradient and optimizer
+    state, divided evenly over the node's devices.
+    """
+    settings, model = program.settings, program.model
+    if settings.traits.is_one_program:
+        return of_steps(program, program.phases[:1])
+    if settings.traits.uses_hub:
+        return peak(buffers(peer_step.lower(program).compile()))
+    longest = program.abstract_batch(program.batch_shapes - 1)
+    batch = jax.tree.map(lambda x: x.update(shape=x.shape[1:], sharding=None), longest)
+    arrays = jax.eval_shape(lambda *x: x, model.params, model.statistics, model.frozen)
+    gradient = jax.jit(make_gradient(program.objective, accumulate=settings.accumulate))
+    compiled = gradient.lower(*arrays, batch, jax.random.key(0)).compile()
+    # Asynchronous workers keep the optimizer state in host memory.
+    state = (
+        ()
+        if settings.traits.has_workers
+        else state_shapes(program.tx, model.params, program.gossip)
+    )
+    return (peak(buffers(compiled)) + tree_bytes(state)) // settings.mesh.devices_per_node
+
+
+def of_steps(program: Program, phases: Iterable[int]) -> int:
+    """Returns the bytes for the largest of some steps, which then need no second compilation."""
+    phases = sorted(set(phases))
+    if cache.is_shared():
+        programs = itertools.product(phases, range(program.batch_shapes))
+        _compile_once([program.lower_packed(phase, shape) for phase, shape in programs])
+    step, inputs = _largest_step(program)
+    return max(step.peak_memory(*inputs, phase=phase) for phase in phases)
+
+
+def _largest_step(program: Program) -> tuple[Lifted, tuple[Any, ...]]:
+    """Returns the function that training calls, and its arguments with the longest batch."""
+    step = program.train_step()
+    state = step.pack(program.abstract_state())
+    batch = program.step_batch(program.batch_shapes - 1)
+    return step.jitted_for(state), (state, batch, *step.abstract_others())
+
+
+def _compile_once(steps: list[jax.stages.Lowered]) -> None:
+    """Compiles on process 0 while the others wait, so that they find its programs in the cache.
+
+    Their own autotuning might round differently, or reorder collectives (openxla/xla#7716).
+    """
+    with warnings.catch_warnings():
+        warnings.filterwarnings("default", ".* persistent compilation cache")
+        for step in steps if jax.process_index() == 0 else ():
+            step.compile()
+    hosts.barrier()
+
+
+def is_tiny(program: Program) -> bool:
+    """Returns whether a run needs no `check`, whose compilation would slow down a sweep."""
+    inputs = program.placement.n * program.model.bytes + tree_bytes(program.model.frozen)
+    inputs += tree_bytes(program.abstract_batch())
+    return inputs < _TINY * (limit() or math.inf)
+
+
+def weights_fit(program: Program) -> bool:
+    """Returns whether a device can hold its share of the weights. This compiles nothing."""
+    size = program.placement.nodes_per_device * program.model.bytes + tree_bytes(
+        program.model.frozen
+    )
+    return size / program.model_shards <= (_card_beyond_pool() or limit() or math.inf)
+
+
+def _may_fit_beyond_limit(program: Program, size: int) -> bool:
+    """Returns whether a step may fit once the pool grows. Its temporaries are a single block."""
+    if size > _card_beyond_pool():
+        return False
+    if not program.settings.traits.is_one_program:
+        return True
+    step, inputs = _largest_step(program)
+    phase = program.phases[0]
+    if isinstance(step, Simulated) and not step.is_one_program(*inputs, phase=phase):
+        return True
+    block = buffers(step.lower(*inputs, phase=phase).compile())["temporary"]
+    return block <= max(limit() or 0, _stats()["pool_bytes"])
+
+
+def check(
+    program: Program, outline: Callable[[ConfigDict], Run] | None = None, *, size: int | None = None
+) -> None:
+    """Raises a `ConfigError` if a step of `program` does not fit on its device, or warns if unsure.
+
+    Args:
+      program: A run on devices that have a `limit`.
+      outline: Builds the run of a changed config for a published model, without its weights.
+        With it, the error names settings that are known to fit.
+      size: The bytes of the step, by default `needed(run)`.
+    """
+    available, size = limit(), size or needed(program)
+    if available is None or size <= available:
+        return
+    fraction = float(os.getenv(FRACTION) or os.getenv(_DEPRECATED_FRACTION) or DEFAULT_GPU_FRACTION)
+    is_tpu = jax.default_backend() == "tpu"
+    most = available if is_tpu else available * max(1, MAX_GPU_FRACTION / fraction)
+    problem = f"a step needs {_gb(size)} on each device, but JAX may use {_gb(available)}"
+    problem += "" if is_tpu else f", which is {100 * fraction:.0f} % of its memory"
+    variable = f"{FRACTION}={MAX_GPU_FRACTION} in the environment"
+    if os.getenv(_DEPRECATED_FRACTION):  # JAX refuses to start with both.
+        variable += f", instead of {_DEPRECATED_FRACTION}"
+    if _may_fit_beyond_limit(program, size):
+        remedy = f"set {variable}" if size <= most else "try a larger accumulate or mesh.model"
+        warn(f"{problem}, and the rest only in pieces; if the memory runs out, {remedy}")
+        return
+    if size <= most:
+        raise ConfigError(f"{problem}; set {variable}")
+    if program.origin is None:
+        remedies = [
+            "a larger accumulate",
+            "a smaller batch_size",
+            *["fewer nodes"] * _shares_device(program),
+            *["vmapped=False"]
+            * (_shares_device(program) and program.settings.vmapped is not False),
+        ]
+        if (
+            program.settings.has_references
+            and (count := references.plan(program.topology).slots) > 1
+        ):
+            remedies.append(
+                f"a graph with fewer than {count} neighbours (each costs a copy of the model)"
+            )
+        remedies += ["gossip_momentum=None"] * (program.settings.gossip_momentum is not None)
+        if program.settings.model_name in ("gpt", "transformer"):
+            remedies += ["config.model.remat=True"] * (not program.settings.config.model.remat)
+        if engine_table.Feature.SHARDED_MODEL in program.settings.traits.features:
+            remedies.append("mesh.model to shard the model")
+        raise ConfigError(f"{problem}; try {', '.join(remedies)}, or a smaller model")
+    # The processes of one program compile together, and might not agree on when to stop.
+    if outline is None or jax.process_count() > 1:
+        raise ConfigError(
+            f"{problem}; try the model's remat=True, dtype={_half_dtype(program)!r} and "
+            f"quantize='nf4', a larger accumulate, {'fewer nodes, ' * _shares_device(program)}or "
+            "shorter rows, which cut the end off longer conversations"
+        )
+    screen().print(f"{problem}; compiling other settings to find some that fit", soft_wrap=True)
+    config, changes = program.settings.config.copy_and_resolve_references(), dict[str, Any]()
+    for change in _savings(program):
+        candidate = copy.deepcopy(config)
+        candidate.update_from_flattened_dict(change)
+        try:
+            changed = outline(candidate)
+        except ConfigError:  # Other settings, such as the graph, may need more nodes.
+            continue
+        config = candidate
+        changes |= change
+        if tree_bytes(changed.program.model.frozen) / changed.program.model_shards > most:
+            continue
+        if (size := needed(changed.program)) <= most:
+            flags = " ".join(f"--config.{field}={value}" for field, value in changes.items())
+            also = f" and {variable}" if size > available else ""
+            cut = _cut(program.settings.config, config) if "data.context" in changes else ""
+            raise ConfigError(f"{problem}; it needs {_gb(size)} with {flags}{also}{cut}")
+    raise ConfigError(
+        f"{problem}, and no setting saves enough; use a smaller config.model.pretrained, or "
+        "config.mesh.model to shard the model over several devices"
+    )
+
+
+def _half_dtype(program: Program) -> str:
+    """Returns the dtype to suggest. Peers do not scale the loss, which float16 needs."""
+    is_peer = program.settings.traits.uses_hub
+    return "bfloat16" if is_peer else precision.half_dtype(program.placement.device)
+
+
+def _savings(program: Program) -> Iterator[dict[str, Any]]:
+    """Yields changes to the config that save memory, beginning with those that cost the least."""
+    config, origin = program.settings.config, program.origin
+    assert origin is not None
+    if not config.model.remat:
+        yield {"model.remat": True}
+    if (
+        rows := program.settings.node_batch_size // program.settings.mesh.batch_shards
+    ) > config.accumulate:
+        yield {"accumulate": rows}
+    if origin.dtype == "float32":
+        yield {"model.dtype": _half_dtype(program)}
+    if not origin.lora_rank:
+        yield {"model.lora_rank": 8}
+    if origin.quantize is None:
+        yield {"model.quantize": "int8"}
+    if origin.quantize != "nf4":
+        yield {"model.quantize": "nf4"}
+    nodes = program.settings.nodes
+    while _shares_device(program) and (nodes := nodes // 2):
+        yield {"nodes": nodes, "batch_size": nodes * program.settings.node_batch_size}
+    context = config.data.context
+    while (context := context // 2) >= _SHORTEST_ROW:
+        yield {"data.context": context}
+
+
+def _shares_device(program: Program) -> bool:
+    """Returns whether one step computes several nodes on one device."""
+    return program.settings.traits.is_one_program and program.placement.nodes_per_device > 1
+
+
+def _cut(config: ConfigDict, shorter: ConfigDict) -> str:
+    """Says how much of the data to learn the rows of the config `shorter` would lose."""
+
+    def learned(config: ConfigDict) -> int:
+        dataset = factories.make_dataset(config)
+        splits = (x.take(np.arange(len(x))) for x in (dataset.train, dataset.test))
+        return sum(int((x["labels"] >= 0).sum()) for x in splits)
+
+    if config.data.name != conversations.NAME or config.data.synthetic:
+        return ""
+    before = learned(config)
+    try:
+        lost = before - learned(shorter)
+    except ConfigError:  # A split has nothing left to learn.
+        return ", but such rows cut off nearly all answers"
+    if lost <= 0:
+        return "; such rows cut off nothing that is learned"
+    return f", but such rows cut off {lost:,} of the {before:,} tokens to learn"
+
+
+def _gb(size: float) -> str:
+    return f"{size / 1e9:.3g} GB"

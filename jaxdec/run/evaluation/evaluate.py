@@ -1,0 +1,371 @@
+"""Evaluates the mean model and each node's model, and measures their consensus distance."""
+
+import dataclasses
+import functools
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Literal
+
+import jax
+import numpy as np
+
+from jaxdec import nodes
+from jaxdec._arrays import weighted_mean
+from jaxdec._typing import PyTree
+from jaxdec.algorithms import blocks
+from jaxdec.data.indexed import InOrder
+from jaxdec.distributed.placement import REPLICATED, Placement
+from jaxdec.models.adapters.base import by_name
+from jaxdec.run.evaluation import own_tests, shared_tests
+from jaxdec.run.evaluation.eval_batches import row_count
+from jaxdec.run.evaluation.recalibration import recompute, rounds
+from jaxdec.run.tasks.objective import REPORTED, WEIGHT, Objective
+from jaxdec.stacking import consensus_distance
+
+NodeMetrics = Literal["own", "mean", "none"]
+_Numbered = tuple[PyTree, np.uint32]  # A test batch and its index.
+_OfBatches = Sequence[dict[str, jax.Array]]  # The metrics of each test batch.
+
+
+class Evaluation:
+    """Computes test metrics for the mean model and for each node's model.
+
+    Each node evaluates its own model on all batches. To evaluate the mean model, the batches are
+    divided among the nodes. For a test set of type `OwnTests`, each node evaluates both models on
+    its own batches. If examples take time to read, each process reads only the batches on which its
+    nodes evaluate the mean model, and the devices pass them on.
+
+    Args:
+      objective: The model and its loss.
+      placement: The devices of the nodes.
+      batches: The test batches, which must be iterable many times, or a dict with the batches
+        of each named test set.
+      recalibration: Training batches without a node axis, on which the mean model recomputes its
+        batch statistics. If there are no batches, the nodes' statistics are only averaged.
+      microbatches: Into how many parts each of those batches is cut. A node computes one at a time.
+      specs: The PartitionSpecs of the parameters within a node. They also apply to the mean model.
+      frozen_specs: The PartitionSpecs of the frozen parameters.
+      node_metrics: What the nodes report on shared test sets: the metrics of their "own" models,
+        which takes one more pass per node, those of the "mean" model, or "none".
+    """
+
+    def __init__(
+        self,
+        objective: Objective,
+        placement: Placement,
+        batches: Iterable[PyTree] | Mapping[str, Iterable[PyTree]],
+        recalibration: Iterable[PyTree] = (),
+        *,
+        microbatches: int = 1,
+        specs: PyTree = REPLICATED,
+        frozen_specs: PyTree = REPLICATED,
+        node_metrics: NodeMetrics = "own",
+    ):
+        self._node_metrics = node_metrics
+        self._placement, self._at_step = placement, objective.at_step
+        self.test_sets = batches if isinstance(batches, Mapping) else {"": batches}
+        self.batches = self.test_sets.get("", ())
+        self._recalibration = [rounds(x, microbatches, placement.n) for x in recalibration]
+        self._model, self._specs, self._frozen_specs = objective.pure, specs, frozen_specs
+
+        def scores(
+            params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree, number: jax.Array
+        ) -> dict[str, jax.Array]:
+            # Every model and every evaluation uses the same random numbers.
+            key = jax.random.fold_in(jax.random.key(0), number)
+            return objective(params, statistics, frozen, batch, key, train=False)[1]
+
+        def isolated_scores(*arguments: PyTree) -> dict[str, jax.Array]:
+            """Computes one node's test metrics as if it were the only node.
+
+            Each node evaluates a different batch here, so collectives in the model must not combine
+            values across nodes. The model therefore sees a "node" axis of size 1.
+            """
+            alone = jax.vmap(lambda: scores(*arguments), axis_name="node", axis_size=1)
+            return jax.tree.map(lambda x: x[0], alone())
+
+        def recalibrated(params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree) -> Any:
+            key = jax.random.key(0)
+            after = objective(params, statistics, frozen, batch, key, train=True)[2]
+            kept = {k: x for k, x in by_name(statistics).items() if k in objective.assigned_state}
+            return jax.tree.unflatten(jax.tree.structure(after), (by_name(after) | kept).values())
+
+        replicated = placement.replicated
+        lift = functools.partial(placement.lift, donate_argnums=(), out_shardings=replicated)
+        self._node_scores = lift(scores, in_axes=(0, 0, None, None, None))
+        self._mean_scores = lift(
+            isolated_scores if objective.spans_nodes else scores, in_axes=(None, None, None, 0, 0)
+        )
+
+        def own_and_mean_scores(own: PyTree, mean: PyTree, *arguments: PyTree) -> Any:
+            score = isolated_scores if objective.spans_nodes else scores
+            return score(*own, *arguments), score(*mean, *arguments)
+
+        self._own_scores = functools.cache(
+            lambda: lift(own_and_mean_scores, in_axes=(0, None, None, 0, None))
+        )
+        self._scores = jax.jit(scores)
+        self._recalibrate = lift(recalibrated, in_axes=(None, 0, None, 0))
+
+        def for_each_node(statistics: PyTree) -> PyTree:
+            return jax.tree.map(lambda x: jax.lax.broadcast(x, (placement.n,)), statistics)
+
+        self._for_each_node = placement.jit(for_each_node)
+        self._mean_statistics = placement.jit(nodes.mean)
+
+        def mean(params: PyTree, statistics: PyTree, weights: jax.Array | None) -> PyTree:
+            return _mean_in_shares(placement, specs, params, statistics, weights)
+
+        def distance(params: PyTree, known: PyTree) -> jax.Array:
+            return consensus_distance(params, mean(params, (), None)[0] if known is None else known)
+
+        self._mean = jax.jit(mean, out_shardings=placement.shared((specs, REPLICATED)))
+        self._distance = jax.jit(distance, out_shardings=replicated)
+
+    @functools.cached_property
+    def _frozen(self) -> PyTree:
+        return self._placement.replicate(self._model.frozen, self._frozen_specs)
+
+    def mean_model(
+        self, params: PyTree, statistics: PyTree, weights: jax.Array | None = None
+    ) -> tuple[PyTree, PyTree]:
+        """Returns the mean model's parameters and statistics, given those of all nodes.
+
+        `weights` has each node's weight in the mean, or is None for equal weights.
+        """
+        mean, statistics = self._mean(params, statistics, weights)
+        return mean, self.recalibrate(mean, statistics)
+
+    def recalibrate(self, params: PyTree, statistics: PyTree) -> PyTree:
+        """Recomputes one model's batch statistics by forward passes on some training batches."""
+        placement = self._placement
+        if not self._recalibration:
+            return statistics
+
+        def update(old: PyTree, stacked: PyTree) -> PyTree:
+            rows = placement.row_specs(jax.tree.map(lambda x: x[0], stacked))
+            batch = placement.put(stacked, rows)
+            return self._recalibrate(params, placement.replicate(old), self._frozen, batch)
+
+        passes = list(itertools.chain(*self._recalibration))
+        start = self._for_each_node(placement.replicate(statistics))
+        found = recompute(update, start, passes, per_batch=len(self._recalibration[0]))
+        return self._mean_statistics(placement.replicate(found))
+
+    def lower(
+        self, params: PyTree, statistics: PyTree, batch: PyTree
+    ) -> dict[str, jax.stages.Lowered]:
+        """Lowers the jitted functions of an evaluation, and returns them by name.
+
+        The arguments may be `ShapeDtypeStruct`s. `params` and `statistics` have a leading node
+        axis.
+        """
+        placement, number = self._placement, np.uint32(0)
+        shared, rows = placement.abstract_shared, placement.row_specs(batch)
+        mean = shared(self._model.params, self._specs), shared(self._model.statistics)
+        frozen = shared(self._model.frozen, self._frozen_specs)
+        same_batch = shared((batch, number), (rows, REPLICATED))
+        own_batch = placement.abstract((batch, number), (rows, REPLICATED))
+        return {
+            "mean model": self._mean.lower(params, statistics, None),
+            "mean scores": self._mean_scores.lower(*mean, frozen, *own_batch),
+            "node scores": self._node_scores.lower(params, statistics, frozen, *same_batch),
+            "consensus distance": self._distance.lower(params, mean[0]),
+        }
+
+    def __call__(
+        self, params: PyTree, statistics: PyTree, step: int = 0, weights: jax.Array | None = None
+    ) -> dict[str, np.ndarray]:
+        """Evaluates parameters and batch statistics that are stacked over nodes, at `step`.
+
+        `weights` has each node's weight in the mean model, or is None for equal weights.
+
+        Returns:
+          "eval/NAME" for each metric of the mean model, "eval/NAME_nodes" with one value per node,
+            their mean "eval/NAME_node_mean", and "consensus_distance". Metrics of a named test set
+            begin with "eval/SET/".
+        """
+        mean = functools.cache(lambda: self.mean_model(params, statistics, weights))
+        found: dict[str, np.ndarray] = {}
+        frozen = self._at_step(self._frozen, self._placement.replicate(np.int32(step)))
+        for name, batches in self.test_sets.items():
+            is_own = isinstance(batches, own_tests.OwnTests)
+            evaluate = self._evaluate_own if is_own else self._evaluate
+            found |= named(name, evaluate(batches, mean, params, statistics, frozen))
+        # The distance is measured from the unweighted mean.
+        known = mean()[0] if weights is None and mean.cache_info().currsize else None
+        return found | {"consensus_distance": self._consensus_distance(params, statistics, known)}
+
+    def prepare(self, params: PyTree, statistics: PyTree, weights: jax.Array | None) -> None:
+        """Starts to compile for such arguments, if that can go on beside other work."""
+
+    def start(
+        self, params: PyTree, statistics: PyTree, step: int, weights: jax.Array | None
+    ) -> Callable[[], dict[str, np.ndarray]]:
+        """Returns a function that gives the result of a call. Other runs may evaluate meanwhile."""
+        return functools.partial(self, params, statistics, step, weights)
+
+    def _consensus_distance(self, params: PyTree, statistics: PyTree, known: PyTree) -> np.ndarray:
+        return self._placement.fetch(self._distance(params, known))
+
+    def _evaluate(
+        self,
+        batches: Iterable[PyTree],
+        mean: Callable[[], PyTree],
+        params: PyTree,
+        statistics: PyTree,
+        frozen: PyTree,
+    ) -> dict[str, np.ndarray]:
+        """Returns the metrics of the mean model and of each node on one test set."""
+        placement, weights = self._placement, []
+        of_mean, of_nodes = [], list[dict[str, jax.Array]]()
+
+        def score_nodes(batch: PyTree, number: jax.Array) -> None:
+            # Two batches in flight would need twice the temporary memory.
+            jax.block_until_ready(of_nodes[-1:])
+            of_nodes.append(self._node_scores(params, statistics, frozen, batch, number))
+
+        scores_nodes = self._node_metrics == "own"
+        is_divided = len(placement.own) < placement.n
+        if is_divided and isinstance(batches, InOrder) and batches.is_on_demand:
+            for stacked, holders in shared_tests.groups(batches, placement):
+                one_batch = jax.eval_shape(lambda b: jax.tree.map(lambda x: x[0], b), stacked[0])
+                weights += [row_count(one_batch)] * len(holders)
+                for node in holders if scores_nodes else ():
+                    jax.block_until_ready(of_nodes[-1:])  # Collectives must keep their order.
+                    score_nodes(*shared_tests.broadcast(stacked, node, placement))
+                jax.block_until_ready(of_nodes[-1:])
+                of_mean += self._score_stacked(mean(), frozen, stacked, holders)
+        else:
+            for group in _groups(batches, 1 if placement.mesh is None else placement.n):
+                weights += [row_count(batch) for batch, _ in group]
+                specs = placement.row_specs(group[0][0]), REPLICATED
+                for numbered in group if scores_nodes else ():
+                    score_nodes(*placement.replicate(numbered, specs))
+                jax.block_until_ready((of_mean[-1:], of_nodes[-1:]))
+                of_mean += self._score_mean(mean(), frozen, group, specs)
+        return self._averages(of_mean, of_nodes, weights)
+
+    def _averages(
+        self, of_mean: _OfBatches, of_nodes: _OfBatches, rows: Sequence[int]
+    ) -> dict[str, np.ndarray]:
+        """Returns the metrics of the mean model and of each node, given those of each batch."""
+        found = self._weighted_means(of_mean, rows)
+        if self._node_metrics != "own":
+            return self._without_own_metrics(found, self._placement.n)
+        return found | with_node_means(self._weighted_means(of_nodes, rows))
+
+    def _without_own_metrics(self, of_mean: dict[str, np.ndarray], n: int) -> dict[str, np.ndarray]:
+        """Returns all metrics of a test set on which only the mean of `n` nodes was evaluated."""
+        if self._node_metrics == "none":
+            return of_mean
+        repeated = {f"{name}_nodes": np.full(n, x) for name, x in of_mean.items()}
+        return of_mean | repeated | {f"{name}_node_mean": x for name, x in of_mean.items()}
+
+    def _evaluate_own(
+        self,
+        batches: Iterable[PyTree],
+        mean: Callable[[], PyTree],
+        params: PyTree,
+        statistics: PyTree,
+        frozen: PyTree,
+    ) -> dict[str, np.ndarray]:
+        """Returns the mean model's metrics on the pooled test sets, and each node's on its own."""
+        placement, models = dataclasses.replace(self._placement, batch_axes=()), mean()
+        sums: own_tests.Sums = {}
+        for number, (batch, counts) in enumerate(batches):
+            placed = placement.put_batch(batch), placement.replicate(np.uint32(number))
+            pair = self._own_scores()((params, statistics), models, frozen, *placed)
+            own_tests.add(sums, jax.tree.map(placement.fetch, pair), counts)
+        return own_tests.summary(self._of_all_nodes(sums))
+
+    def _of_all_nodes(self, sums: own_tests.Sums) -> own_tests.Sums:
+        """Returns the sums of all nodes of the run, given those of the placement's nodes."""
+        return sums
+
+    def _score_mean(
+        self, mean: PyTree, frozen: PyTree, group: list[_Numbered], specs: PyTree
+    ) -> list[dict[str, Any]]:
+        """Returns the mean model's metrics on each batch in `group`.
+
+        On a mesh, the batches are evaluated in parallel, each on the devices of a different node.
+        """
+        placement = self._placement
+        if placement.mesh is None:
+            return [self._scores(*mean, frozen, *each) for each in group]
+        padded = group + group[-1:] * (placement.n - len(group))
+        stacked = placement.put(jax.tree.map(lambda *xs: np.stack(xs), *padded), specs)
+        return self._score_stacked(mean, frozen, stacked, range(len(group)))
+
+    def _score_stacked(
+        self, mean: PyTree, frozen: PyTree, stacked: PyTree, holders: Iterable[int]
+    ) -> list[dict[str, Any]]:
+        """Returns the mean model's metrics on the batches that the nodes `holders` have."""
+        scores = jax.tree.map(self._placement.fetch, self._mean_scores(*mean, frozen, *stacked))
+        return [{name: x[i, ...] for name, x in scores.items()} for i in holders]
+
+    def _weighted_means(self, scores: _OfBatches, rows: Sequence[int]) -> dict[str, np.ndarray]:
+        """Averages each metric over the test batches.
+
+        Batch i has the metrics `scores[i]` and contains `rows[i]` examples. Its weight in the
+        average is `rows[i]`, or its metric named "weight" if the loss reports one.
+        """
+        every = [
+            {name: self._placement.fetch(x).astype(np.float64) for name, x in each.items()}
+            for each in scores
+        ]
+        weights = [
+            each.pop(WEIGHT, np.full_like(each[REPORTED], n))
+            for each, n in zip(every, rows, strict=True)
+        ]
+        return {
+            name: weighted_mean([each[name] for each in every], weights, axis=0)
+            for name in (every[0] if every else {})
+        }
+
+
+def with_node_means(of_nodes: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
+    """Returns each metric's values for the nodes as "NAME_nodes", and their "NAME_node_mean"."""
+    with np.errstate(invalid="ignore"):  # Nodes that diverge may have opposite infinities.
+        means = {f"{name}_node_mean": np.asarray(x.mean()) for name, x in of_nodes.items()}
+    return {f"{name}_nodes": x for name, x in of_nodes.items()} | means
+
+
+def named(test_set: str, metrics: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
+    """Returns the metrics of a test set under the names with which they are logged."""
+    prefix = f"eval/{test_set}/" if test_set else "eval/"
+    return {prefix + name: value for name, value in metrics.items()}
+
+
+def mean_of_nodes(params: PyTree, statistics: PyTree, weights: jax.Array | None) -> PyTree:
+    """Returns the weighted means of stacked parameters and statistics."""
+    if weights is not None:
+        params = jax.vmap(blocks.scale)(weights / weights.mean(), params)
+    return nodes.mean((params, statistics))
+
+
+def _mean_in_shares(placement: Placement, specs: PyTree, params: PyTree, *others: Any) -> PyTree:
+    """Like `mean_of_nodes`, but a node's devices with the same array each send a share of it."""
+    copies = 1 if placement.mesh is None else placement.mesh.shape.get("data", 1)
+    if copies == 1:
+        return mean_of_nodes(params, *others)
+
+    def divided(x: jax.Array, spec: jax.P) -> jax.P:
+        axes = [*spec, *[None] * (x.ndim - 1 - len(spec))]
+        free = [i for i, n in enumerate(x.shape[1:]) if axes[i] is None and n % copies == 0]
+        if free and "data" not in jax.tree.leaves(axes):
+            axes[free[0]] = "data"
+        return jax.P(*axes)
+
+    shares = jax.tree.map(divided, params, jax.tree.broadcast(specs, params))
+    params = jax.lax.with_sharding_constraint(params, placement.shardings(shares))
+    mean, statistics = mean_of_nodes(params, *others)
+    return jax.lax.with_sharding_constraint(mean, placement.shared(shares)), statistics
+
+
+def _groups(batches: Iterable[PyTree], size: int) -> Iterator[list[_Numbered]]:
+    """Yields groups of up to `size` consecutive batches that have the same shapes."""
+    numbered = ((batch, np.uint32(i)) for i, batch in enumerate(batches))
+    for _, alike in itertools.groupby(numbered, lambda each: jax.tree.map(np.shape, each)):
+        while group := list(itertools.islice(alike, size)):
+            yield group

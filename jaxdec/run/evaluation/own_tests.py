@@ -1,0 +1,112 @@
+"""Batches each node's own test set, and summarizes the nodes' metrics on these sets."""
+
+import math
+from collections.abc import Iterator, Sequence
+
+import jax
+import numpy as np
+
+from jaxdec._typing import PyTree
+from jaxdec.data import prefetch
+from jaxdec.data.dataset import Examples
+from jaxdec.data.indexed import Selections
+from jaxdec.data.normalize import format_shapes
+from jaxdec.distributed.placement import Placement
+from jaxdec.errors import ConfigError
+from jaxdec.run.tasks.objective import REPORTED, WEIGHT
+
+# Each metric's weighted sum over batches, and under `WEIGHT` the sum of the weights. The shape is
+# [2, nodes], for each node's own model and for the mean model.
+Sums = dict[str, np.ndarray]
+
+
+class OwnTests:
+    """Iterates over batches [nodes, examples, ...] of test sets that differ in size.
+
+    A loss returns a mean, so a batch cannot be padded with examples. Batch sizes are powers of two
+    instead, which keeps the number of compilations small, and a node with too few examples left
+    sits a batch out. Each item is a batch and the number of each node's examples in it.
+
+    Args:
+      own: The test set of each of the placement's own nodes, or None if it has none.
+      placement: The devices of the nodes.
+      rows: The largest batch size.
+      like: The shapes of a training batch, for a process whose nodes have no test data.
+      budget: The processes and the memory for reading ahead.
+    """
+
+    def __init__(
+        self,
+        own: Sequence[Examples | None],
+        placement: Placement,
+        rows: int,
+        like: PyTree,
+        budget: prefetch.Budget | None = None,
+    ):
+        self._budget = budget or prefetch.Budget(bytes=prefetch.EVALUATION_BYTES)
+        self._own, self._nodes, self._rows = own, placement.own, rows
+        self._sizes = placement.gather_own(np.array([len(each or ()) for each in own]))
+        firsts = [each.take(np.zeros(1, int)) for each in own if each]
+        if len(shapes := sorted(set(map(format_shapes, firsts)))) > 1:
+            raise ConfigError(
+                f"the nodes' test examples have different shapes: {shapes[0]} versus {shapes[1]}; "
+                "give all the same columns, and pad them to one shape"
+            )
+        zeros = jax.tree.map(lambda x: np.zeros((1, *x.shape[1:]), x.dtype), like)
+        self._filler = firsts[0] if firsts else zeros
+
+    def __iter__(self) -> Iterator[tuple[PyTree, np.ndarray]]:
+        schedule = list(self._schedule())
+        chosen = [
+            (each, first[node] + np.arange(counts[node]))
+            for first, counts in schedule
+            for node, each in zip(self._nodes, self._own, strict=True)
+            if counts[node]
+        ]
+        read = iter(Selections(chosen, self._budget))
+        for _, counts in schedule:
+            size = counts.max()
+            filler = jax.tree.map(lambda x, size=size: np.repeat(x, size, 0), self._filler)
+            batches = [next(read) if counts[node] else filler for node in self._nodes]
+            yield jax.tree.map(lambda *x: np.stack(x), *batches), counts
+
+    def _schedule(self) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        """Yields for each batch the index of each node's first example, and their numbers."""
+        left = self._sizes
+        while most := int(left.max()):
+            size = min(most, self._rows)
+            if (left % size).any():
+                size = 1 << size.bit_length() - 1
+            counts = np.where(left >= size, size, 0)
+            yield self._sizes - left, counts
+            left = left - counts
+
+
+def add(sums: Sums, pair: Sequence[dict[str, np.ndarray]], counts: np.ndarray) -> None:
+    """Adds the two models' metrics on a batch, in which the nodes have `counts` examples."""
+    scores = {name: np.array([each[name] for each in pair], float) for name in pair[0]}
+    weight = np.where(counts > 0, scores.get(WEIGHT, np.array([counts] * 2)), 0)
+    for name, values in (scores | {WEIGHT: np.ones(())}).items():
+        sums[name] = sums.get(name, 0) + np.where(weight > 0, values, 0) * weight
+
+
+def summary(sums: Sums) -> dict[str, np.ndarray]:
+    """Returns the mean model's pooled metrics, and the nodes' with their mean and worst tenth.
+
+    The worst nodes have the highest value of a loss, or the lowest of an accuracy. For any other
+    metric, they are the nodes with the highest loss. Nodes without test data do not count.
+    """
+    if not sums or not (is_tested := sums[WEIGHT][0] > 0).any():
+        return {}
+    weight, found = np.where(is_tested, sums[WEIGHT][0], np.nan), {}
+    for name in sorted(sums.keys() - {WEIGHT}):
+        ranking = sums[name if name.endswith(("loss", "accuracy")) else REPORTED][0] / weight
+        order = np.argsort(ranking[is_tested] * (-1 if name.endswith("accuracy") else 1))
+        values = sums[name][0] / weight
+        found[name] = sums[name][1].sum() / sums[WEIGHT][1].sum()
+        found[f"{name}_nodes"] = values
+        found[f"{name}_node_mean"] = values[is_tested].mean()
+        found[f"{name}_worst_tenth"] = values[is_tested][
+            order[-math.ceil(len(order) / 10) :]
+        ].mean()
+    return found

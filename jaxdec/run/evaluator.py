@@ -1,0 +1,149 @@
+"""The part of a run that scores its models on the test data."""
+
+import dataclasses
+import functools
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import jax
+
+from jaxdec.data import Batch, EvenlySpaced, Examples, prefetch, sources
+from jaxdec.run.evaluation import eval_batches
+from jaxdec.run.evaluation.evaluate import Evaluation, NodeMetrics
+from jaxdec.run.evaluation.own_tests import OwnTests
+from jaxdec.run.evaluation.recalibration import pooled
+from jaxdec.run.evaluation.small_evaluation import SmallEvaluation
+from jaxdec.run.program import Program
+from jaxdec.run.run_data import RunData
+from jaxdec.workdir.state import TrainState
+
+
+@dataclasses.dataclass(frozen=True)
+class Evaluator:
+    """Creates the `Evaluation` of a program's models, and computes the task's final scores.
+
+    Attributes:
+      program: The model and its devices.
+      data: The test sets, and the training batches that recalibrate batch statistics.
+      scores: `Task.scores`.
+      like: The evaluator of a run with the same code, whose batch size this one takes.
+    """
+
+    program: Program
+    data: RunData
+    scores: Callable[[Any], dict[str, Any]] | None = None
+    like: "Evaluator | None" = None
+
+    def create(self) -> Evaluation:
+        """Returns the evaluation of the run's test data."""
+        dataset = self.data.dataset
+        count = (
+            self.program.settings.recalibrate_batches
+            if jax.tree.leaves(self.program.model.statistics)
+            else 0
+        )
+        drawn = (
+            sources.drawn(self.data.node_batches(None, count), 0, self._test_budget)
+            if count
+            else ()
+        )
+        parts = self.program.settings.nodes * self.program.settings.accumulate
+        # The rows of an iterator's batch may belong together, as pairs or the nodes of a graph do.
+        joined = (pooled(batch, parts, mixes=self.data.has_random_access) for batch in drawn)
+        batches: dict[str, Any] = {k: self._test_batches(x) for k, x in dataset.test_sets.items()}
+        for name, own in dataset.own_tests(self.program.own_nodes):
+            if most := self.program.settings.eval_examples:
+                own = [each and EvenlySpaced(each, most) for each in own]
+            batches[name] = OwnTests(
+                own, self.program.placement, self.rows, self._microbatch, self._test_budget
+            )
+        return self._evaluation(batches, joined)
+
+    def lower(self) -> dict[str, jax.stages.Lowered]:
+        """Lowers the jitted functions of an evaluation, keyed by name. Empty without test data."""
+        state = self.program.abstract_state()
+        test = max(self.data.dataset.test_sets.values(), key=len, default=None)
+        if not test:
+            return {}
+        if isinstance(test, list):
+            batch = test[0]
+        else:
+            rows = min(self.rows, self.program.settings.eval_examples or len(test), len(test))
+            rows += -rows % self._batch_shards if self.program.settings.eval_batch is None else 0
+            batch = jax.tree.map(lambda x: x.update(shape=(rows, *x.shape[1:])), self._microbatch)
+        return self._evaluation({}).lower(state.params, state.statistics, batch)
+
+    @functools.cached_property
+    def rows(self) -> int:
+        """The number of test examples that a node evaluates at a time."""
+        if self.like is not None:
+            return self.like.rows
+        return self.program.settings.eval_batch or eval_batches.default_rows(
+            self.program.objective,
+            self._microbatch,
+            self._batch_shards,
+            self.program.placement.nodes_per_device,
+        )
+
+    def final_scores(self, evaluation: Evaluation, state: TrainState) -> dict[str, Any]:
+        """Evaluates the mean model with `Task.scores`, which gives expensive metrics such as BLEU.
+
+        These metrics are computed only once, after training.
+        """
+        if self.scores is None:
+            return {}
+        mean = evaluation.mean_model(
+            state.params, state.statistics, self.program.node_weights(state)
+        )
+        scores = self.scores(self.program.model.bind(*mean, self.program.model.frozen))
+        return {f"eval/{name}": score for name, score in scores.items()}
+
+    @property
+    def _batch_shards(self) -> int:
+        return 1 if self.program.placement.mesh is None else self.program.settings.mesh.batch_shards
+
+    @property
+    def _microbatch(self) -> Batch:
+        """The array shapes of one node's microbatch, or of its longest one if lengths vary."""
+        return jax.tree.map(
+            lambda x: jax.ShapeDtypeStruct(
+                (x.shape[0] // self.program.settings.accumulate, *x.shape[1:]), x.dtype
+            ),
+            self.program.batches[-1],
+        )
+
+    @property
+    def _test_budget(self) -> prefetch.Budget:
+        return dataclasses.replace(
+            self.data.budget, bytes=prefetch.EVALUATION_BYTES, shards=(True,)
+        )
+
+    def _test_batches(self, test: Examples | list[Batch]) -> Iterable[Batch]:
+        if isinstance(test, list):
+            return test
+        shards = self._batch_shards if self.program.settings.eval_batch is None else 1
+        most = self.program.settings.eval_examples
+        return sources.tests(test, self.rows, most, self._test_budget, shards)
+
+    def _evaluation(
+        self, batches: dict[str, Iterable[Batch]], recalibration: Iterable[Batch] = ()
+    ) -> Evaluation:
+        make = self.program.processes.make_evaluation
+        node_metrics: NodeMetrics = "none" if self.program.settings.eval_nodes is False else "own"
+        if (
+            self.program.settings.eval_nodes is None
+            and self.program.settings.algorithm.keeps_nodes_equal
+        ):
+            node_metrics = "mean"
+        if make is Evaluation and self.program.is_small and node_metrics == "own":
+            make = SmallEvaluation
+        return make(
+            self.program.mesh_objective,
+            self.program.placement,
+            batches,
+            recalibration,
+            specs=self.program.state_specs.params,
+            frozen_specs=self.program.frozen_specs,
+            node_metrics=node_metrics,
+            microbatches=self.program.settings.nodes * self.program.settings.accumulate,
+        )

@@ -1,0 +1,73 @@
+"""A run, which has four parts. The module `build` creates it."""
+
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from ml_collections import ConfigDict
+
+from jaxdec._typing import PyTree
+from jaxdec.config.settings import Settings
+from jaxdec.config.task import Task
+from jaxdec.run.evaluator import Evaluator
+from jaxdec.run.processes import Processes
+from jaxdec.run.program import Program
+from jaxdec.run.run_data import RunData
+from jaxdec.run.run_traffic import Traffic
+
+
+@dataclasses.dataclass(frozen=True)
+class Run:
+    """All objects of a training run. Creating one neither writes files nor compiles the step.
+
+    A function that needs only the `program`, `data`, `evaluator` or `traffic` takes that part.
+
+    Attributes:
+      config: The frozen config that the workdir saves.
+      task: The model, loss and data as the user or the config gave them.
+      program: The model, optimizer and training step.
+      data: The training and test data.
+      rebuild: Builds the same task and optimizer for another config.
+      like: A run with the same code and another seed, whose traced functions this one uses.
+    """
+
+    config: ConfigDict
+    task: Task
+    program: Program
+    data: RunData
+    rebuild: Callable[..., "Run"]
+    like: "Run | None" = dataclasses.field(default=None, repr=False)
+
+    @property
+    def settings(self) -> Settings:
+        """What is derived from the config."""
+        return self.program.settings
+
+    @property
+    def processes(self) -> Processes:
+        """The processes that train the run."""
+        return self.program.processes
+
+    @functools.cached_property
+    def evaluator(self) -> Evaluator:
+        """Scores the models."""
+        like = self.like.evaluator if self.like else None
+        return Evaluator(self.program, self.data, self.task.scores, like)
+
+    @functools.cached_property
+    def traffic(self) -> Traffic:
+        """Counts the bytes sent."""
+        return Traffic(self.program)
+
+    def with_program(self, **fields: Any) -> "Run":
+        """Returns a copy whose program has other `fields`. The data gets those that it has too."""
+        shared = {x.name: fields[x.name] for x in dataclasses.fields(RunData) if x.name in fields}
+        data = dataclasses.replace(self.data, **shared) if shared else self.data
+        return dataclasses.replace(
+            self, program=dataclasses.replace(self.program, **fields), data=data
+        )
+
+    def with_frozen(self, frozen: PyTree) -> "Run":
+        """Returns a copy of the run that has `frozen` as its non-trainable parameters."""
+        return dataclasses.replace(self, program=self.program.with_frozen(frozen))

@@ -1,0 +1,1 @@
+"""Trains, tabulates and plots several runs, for comparisons, sweeps and benchmarks."""

@@ -1,0 +1,98 @@
+"""The metrics of the runs in a comparison, and their statistics over seeds."""
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from ml_collections import ConfigDict
+
+from jaxdec.loop.reporting.metrics import with_nan
+
+BYTES = "bytes_sent_per_node"
+SECONDS = "virtual_seconds"
+
+
+@dataclasses.dataclass(frozen=True)
+class Outcome:
+    """The config and metrics of one run, without its models.
+
+    Attributes:
+      config: The run's config.
+      history: Each metric as `{step: value}`.
+      summary: The run's summary, which is empty unless it finished.
+      learning_rate: The run's learning rate, if `jaxdec.compare` was given `learning_rates` to try.
+      diverged: The error message if the run diverged.
+    """
+
+    config: ConfigDict
+    history: dict[str, dict[int, Any]]
+    summary: dict[str, Any]
+    learning_rate: float | None = None
+    diverged: str | None = None
+
+    @property
+    def steps(self) -> int:
+        """The step at which the run finished, or else the last one with recorded metrics."""
+        return self.summary.get("steps", max(map(max, self.history.values()), default=0))
+
+    @property
+    def metrics(self) -> set[str]:
+        """The names of the recorded metrics."""
+        scores = (name for name in self.summary if name.startswith(("eval/", "train/")))
+        return {*self.history, *scores}
+
+    @property
+    def bytes_per_step(self) -> float:
+        """The bytes that a node sent per step, or NaN before the first evaluation."""
+        step = self.steps if BYTES in self.summary else max(self.history.get(BYTES, [1]))
+        return self.final(BYTES) / step
+
+    def bytes_at(self, steps: Sequence[int]) -> np.ndarray:
+        """Returns the bytes that a node had sent by each of `steps`.
+
+        They are recorded at evaluations, interpolated between them, and NaN after the last one.
+        """
+        sent = {0: 0.0} | self.history.get(BYTES, {})
+        return np.interp(steps, list(sent), list(sent.values()), right=np.nan)
+
+    @property
+    def is_clocked(self) -> bool:
+        """Whether the run trained on the virtual clock."""
+        return SECONDS in self.history or SECONDS in self.summary
+
+    def seconds_at(self, steps: Sequence[int]) -> list[float]:
+        """Returns the virtual times of the records at `steps`. One from before training has 0."""
+        return [self.history[SECONDS].get(step, 0.0) for step in steps]
+
+    def final(self, metric: str) -> float:
+        """Returns the last value of a metric, or NaN if it was never recorded.
+
+        The summary comes first, because a crash or a copy may have cut off the history.
+        """
+        if metric in self.summary:
+            return with_nan(self.summary)[metric]
+        values = self.history.get(metric)
+        return values[max(values)] if values else np.nan
+
+
+def usable(outcomes: Sequence[Outcome]) -> list[Outcome]:
+    """Selects the runs whose metrics are averaged over seeds.
+
+    Returns the finished runs. If no run has finished, returns the runs that have logged some
+    metrics and have not diverged.
+    """
+    finished = [each for each in outcomes if each.summary]
+    return finished or [each for each in outcomes if each.history and not each.diverged]
+
+
+def mean_and_error(values: Sequence[Any]) -> tuple[np.ndarray, np.ndarray]:
+    """Returns the mean over seeds (the first axis) and its standard error.
+
+    With a single seed, the standard error is NaN.
+    """
+    with np.errstate(invalid="ignore"):
+        mean = np.mean(values, axis=0)
+        if len(values) == 1:
+            return mean, np.full_like(mean, np.nan)
+        return mean, np.std(values, axis=0, ddof=1) / np.sqrt(len(values))

@@ -1,0 +1,183 @@
+"""Trains the runs of a sweep, in this process or in several."""
+
+import contextlib
+import dataclasses
+import functools
+import json
+import multiprocessing
+import os
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor, as_completed
+from typing import Any
+
+import cloudpickle
+from ml_collections import ConfigDict
+from rich.progress import track
+
+from jaxdec import storage
+from jaxdec.config import trust
+from jaxdec.console import screen, silenced
+from jaxdec.errors import ConfigError
+from jaxdec.loop import batched
+from jaxdec.loop.run_context import keep_compiled
+from jaxdec.run.program import Program
+from jaxdec.studies import own_modules, rows, trials
+from jaxdec.trainer.experiment import Experiment
+
+
+@dataclasses.dataclass
+class Request:
+    """A run of a sweep.
+
+    Attributes:
+      config: Its config.
+      row: Its key, overrides and workdir.
+      changed: The user's modules that have changed since the run began, once it has started.
+    """
+
+    config: ConfigDict
+    row: rows.Row
+    changed: Sequence[str] = ()
+
+
+def groups(runs: Sequence[tuple[dict[str, Any], ConfigDict]], most: int) -> list[list[int]]:
+    """Groups the indices of up to `most` runs that differ only in seed and learning rate.
+
+    >>> from configs import quickstart
+    >>> def run(**overrides):
+    ...     config = quickstart.get_config()
+    ...     config.update(overrides)
+    ...     return overrides, config
+    >>> groups([run(seed=0), run(seed=1, steps=9), run(seed=1)], most=8)
+    [[0, 2], [1]]
+    """
+    grouped: dict[str, list[int]] = {}
+    for index, (_, config) in enumerate(runs):
+        common = json.loads(config.to_json())
+        common["algorithm"]["learning_rate"] = common["seed"] = None
+        grouped.setdefault(json.dumps(common, sort_keys=True), []).append(index)
+    return [
+        members[first : first + most]
+        for members in grouped.values()
+        for first in range(0, len(members), most)
+    ]
+
+
+def train(
+    requests: Sequence[Request], folder: storage.Path, most: int, jobs: int
+) -> Iterator[list[Request]]:
+    """Trains the runs in `jobs` processes, and yields them with complete rows as they end."""
+    if jobs == 1:
+        yield from _train_here(requests, folder, most)
+        return
+    context = multiprocessing.get_context("spawn")
+    # macOS cannot bind a process to cores.
+    cores = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []
+    shares = context.SimpleQueue()
+    for job in range(jobs):
+        shares.put(cores[job::jobs] or cores)
+    # References between a config's fields may hold lambdas, which the pool cannot pickle.
+    batches = [cloudpickle.dumps(alike) for alike in _grouped(requests, most)]
+    with ProcessPoolExecutor(jobs, context, _start_job, (shares, trust.granted)) as pool:
+        started = [pool.submit(_job, batch, folder) for batch in batches]
+        try:
+            for future in track(
+                as_completed(started), "batches of runs", len(started), transient=True
+            ):
+                yield cloudpickle.loads(future.result())
+        except BaseException:
+            pool.shutdown(wait=False, cancel_futures=True)
+            raise
+
+
+def _start_job(shares: Any, trusted: set[str]) -> None:
+    trust.granted.update(trusted)  # The home folder may not be writable.
+    if cores := shares.get():
+        os.sched_setaffinity(0, cores)
+    keep_compiled()
+
+
+def _job(batch: bytes, folder: storage.Path) -> bytes:
+    """Trains a pickled list of requests, and returns them pickled, with complete rows."""
+    requests = cloudpickle.loads(batch)
+    with silenced():
+        done = [x for ended in _train_here(requests, folder, len(requests)) for x in ended]
+    return cloudpickle.dumps(done)
+
+
+def _grouped(requests: Sequence[Request], most: int) -> list[list[Request]]:
+    indices = groups([({}, request.config) for request in requests], most)
+    return [[requests[i] for i in members] for members in indices]
+
+
+def _train_here(
+    requests: Sequence[Request], folder: storage.Path, most: int
+) -> Iterator[list[Request]]:
+    families = []
+    of_trial: dict[trials.Trial, Request] = {}
+    for alike in _grouped(requests, len(requests)):
+        families.append(_family(alike, folder, most, is_only_run=len(requests) == 1))
+        of_trial.update(zip(families[-1].trials, alike, strict=True))
+    for ended in trials.train(families, screen()):
+        for trial in ended:
+            request = of_trial[trial]
+            request.row = request.row | rows.final_metrics(trial.outcome, trial.metrics)
+        yield [of_trial[trial] for trial in ended]
+
+
+def _family(
+    requests: Sequence[Request], folder: storage.Path, most: int, *, is_only_run: bool
+) -> trials.Family:
+    """Checks runs that differ only in seed and learning rate, by building the first."""
+    first, lift = requests[0], None
+
+    @contextlib.contextmanager
+    def naming() -> Iterator[None]:
+        try:
+            yield
+        except ConfigError as error:
+            raise ConfigError(f"runs like {first.row['overrides']}: {error}") from error
+
+    def trial(request: Request) -> trials.Trial:
+        own = folder / request.row["workdir"]
+
+        def compare_modules() -> None:
+            if request.config.check_workdir:
+                request.changed = own_modules.changed(own)
+
+        experiment = functools.partial(Experiment, request.config, lift=lift)
+        rate = request.config.algorithm.learning_rate
+        return trials.Trial(experiment, own, rate, when_built=compare_modules)
+
+    with naming(), silenced():
+        example = Experiment(first.config).build(folder=folder / first.row["workdir"])
+        if not is_only_run and _is_better_simulated(example.program):
+            lift = "simulate"
+            example = Experiment(first.config, lift=lift).build(
+                folder=folder / first.row["workdir"]
+            )
+        has_task = first.config.task.file is not None
+        return trials.Family(
+            list(map(trial, requests)),
+            example,
+            batched.named_at_rate,
+            naming,
+            code_may_differ=has_task,
+            most=most,
+        )
+
+
+def _is_better_simulated(program: Program) -> bool:
+    """Returns whether a run is on a mesh only by default, and small enough to be batched instead.
+
+    With hierarchical gossip, a mesh may round other messages than the simulation. Runs with absent
+    or weighted nodes cannot be batched.
+    """
+    settings = program.settings
+    is_plain = settings.mesh.devices == settings.mesh.node and not settings.has_masses
+    is_automatic = (
+        settings.lift == "mesh" and program.settings.config.lift == "auto" and not settings.elastic
+    )
+    return (
+        is_automatic and is_plain and program.processes.count == 1 and trials.capacity(program) > 1
+    )

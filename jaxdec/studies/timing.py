@@ -1,0 +1,110 @@
+"""Predicts the step times of compared runs from their traffic and a given network bandwidth."""
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from jaxdec import topology
+from jaxdec.config.settings import resolve
+from jaxdec.errors import ConfigError, warn
+from jaxdec.planning.audit.targets import rate
+from jaxdec.planning.runtime import local_steps, pairs
+from jaxdec.planning.runtime.profile import ENGINES
+from jaxdec.runtime_model.compute import Compute
+from jaxdec.runtime_model.model import Work, step_seconds
+from jaxdec.runtime_model.network import Link, Network
+from jaxdec.studies.outcome import Outcome
+
+BUCKETS = 16  # All-reduce overlaps with the backward pass in this many buckets.
+
+
+def time_axis(
+    runs: Mapping[str, Outcome], link: str | None, compute_seconds: float | None
+) -> tuple[dict[str, float], str]:
+    """Like `predict`, but leaves out the runs that have recorded their virtual time."""
+    others = {name: run for name, run in runs.items() if not run.is_clocked}
+    if not others:
+        if link is not None or compute_seconds is not None:
+            warn(
+                f"{link=} and {compute_seconds=} are ignored, because the runs have recorded their "
+                "virtual time; set clock.bandwidth and clock.seconds instead"
+            )
+        return {}, "virtual seconds"
+    seconds, label = predict(others, link, compute_seconds)
+    if (factor := max(run.config.asynchronous.slow_factor for run in others.values())) > 1:
+        warn(
+            f"the predicted seconds ignore asynchronous.slow_factor={factor}; pass clock={{...}} "
+            "to compare, or use jaxdec simulate"
+        )
+    return seconds, label if len(others) == len(runs) else f"virtual or {label}"
+
+
+def predict(
+    runs: Mapping[str, Outcome], link: str | None, compute_seconds: float | None
+) -> tuple[dict[str, float], str]:
+    """Returns each run's predicted seconds per step, and a plot label that states the assumptions.
+
+    `link` is the network bandwidth, such as "1Gbit/s". `compute_seconds` is the first run's step
+    time without communication. The compute time of the other runs is extrapolated from this value,
+    in proportion to the batch size per node.
+    """
+    if link is None:
+        raise ConfigError(
+            "x='seconds' needs a network rate, but link=None; pass one, such as link='1Gbit/s'"
+        )
+    if unknown := [name for name, run in runs.items() if "batch_size" not in run.config]:
+        raise ConfigError(
+            f"x='seconds' needs the workdir of {unknown[0]!r}, but its sweep has only a row; "
+            "use x='steps', or repeat the sweep in another folder"
+        )
+    network = Network(Link(rate("link", str(link))))
+    sizes = {name: run.config.batch_size / run.config.nodes for name, run in runs.items()}
+    scales = {name: size / next(iter(sizes.values())) for name, size in sizes.items()}
+    if compute_seconds is None:
+        measured = (_measured(run) / scales[name] for name, run in runs.items() if run.summary)
+        compute_seconds = min(measured, default=None)
+    if compute_seconds is None or not 0 < compute_seconds < np.inf:
+        raise ConfigError(
+            f"x='seconds' needs the compute time of a step, but compute_seconds={compute_seconds}; "
+            "pass a positive number"
+        )
+    seconds = {
+        name: _step_seconds(run, network, Compute(compute_seconds * scales[name]))
+        for name, run in runs.items()
+    }
+    return (
+        seconds,
+        f"predicted seconds at {link}, {1e3 * compute_seconds:.3g} ms of compute per step",
+    )
+
+
+def _measured(run: Outcome) -> float:
+    """Returns the measured seconds that one node needs for a training step.
+
+    If all nodes were simulated on one device, this is the step time divided by the node count.
+    """
+    sharing = run.config.nodes if run.summary["lift"] == "simulate" else 1
+    speed = run.summary["steps_per_second"] * sharing
+    return 1 / speed if speed else np.inf
+
+
+def _step_seconds(run: Outcome, network: Network, compute: Compute) -> float:
+    if not run.bytes_per_step > 0:
+        return compute.mean
+    settings = resolve(run.config)
+    graph, n = settings.topology, settings.nodes
+    if settings.traits.has_workers:
+        return pairs.pace(Work(compute, run.bytes_per_step), network, graph).seconds
+    overlapped, after_gradient, all_reduce = ENGINES[settings.engine]
+    overlap = after_gradient if settings.algorithm.waits_for_gradient else overlapped
+    if not settings.algorithm.gossips:
+        is_hidden = settings.algorithm.delayed and settings.wire_dtype == "int4"
+        graph, overlap = topology.complete(n), overlapped if is_hidden else all_reduce
+    # The recorded traffic gives the message size, whatever the algorithm and wire format.
+    messages = [2 * (n - 1) if graph.is_mean(t) else graph.messages(t) for t in range(graph.period)]
+    size = n * run.bytes_per_step / float(np.mean(messages))
+    if (sync := settings.sync) is not None:
+        work = Work(compute, size * sync.every)
+        return float(local_steps.step_seconds(work, network, graph, overlapped, sync, draws=1)[0])
+    work = Work(compute, size, buckets=BUCKETS)
+    return float(step_seconds(work, network, graph, overlap, steps=10 * graph.period, draws=1)[0])

@@ -1,0 +1,207 @@
+"""`jaxdec.compare`, which trains several configurations over seeds and learning rates."""
+
+import contextlib
+import functools
+import itertools
+import math
+import numbers
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from jaxdec import engines, storage
+from jaxdec.config import random_graphs
+from jaxdec.config.task import Data, Loss, Model
+from jaxdec.console import screen, silenced
+from jaxdec.data.sources import EachNode
+from jaxdec.distributed import engine_table, script
+from jaxdec.errors import ConfigError, warn
+from jaxdec.run.optimizer.own_optimizer import Optimizer
+from jaxdec.studies import rates, trials, workdirs
+from jaxdec.studies.comparison import Comparison
+from jaxdec.studies.variants import VALIDATION, Variant, replayable, warn_of_resets
+from jaxdec.trainer import arguments
+from jaxdec.workdir.workdir import write_json
+
+
+def compare(
+    model: Model,
+    loss: Loss,
+    *,
+    variants: Mapping[str, Mapping[str, Any]],
+    train: Data | EachNode,
+    test: Data | None = None,
+    validation: Data | None = None,
+    optimizer: Optimizer | Callable[..., Optimizer] | str | None = None,
+    seeds: int | Sequence[int] = 3,
+    learning_rates: Sequence[float] | None = None,
+    workdir: storage.PathLike | None = None,
+    verbose: bool = True,
+    **options: object,
+) -> Comparison:
+    """Trains each variant with each seed, and returns their results with a table and a figure.
+
+    Each run equals the matching call of `jaxdec.fit`, up to rounding. For one seed, all variants
+    start from the same weights and see the same batches. A run that diverges is reported in the
+    table and does not stop the others.
+
+    Args:
+      model: The model, as for `fit`. Pass a function that builds it to vary the weights by seed.
+      loss: The loss function, as for `fit`.
+      variants: The configurations to compare, as {name: arguments of `fit`}. A variant's arguments
+        override those of this call.
+      train: The training data, as for `fit`.
+      test: The test data, as for `fit`.
+      validation: The data whose final loss selects each variant's learning rate.
+      optimizer: The optimizer, as for `fit`. With `learning_rates`, pass an algorithm's name or a
+        function that builds the optimizer. The function takes either `(rate)`, as `optax.adamw`
+        does, or `(gossip, rate)`, where `gossip` is the `Gossip` that averages with neighbours.
+      seeds: The number of seeds, or a list of them.
+      learning_rates: A grid to try for each variant. The best rate is reported, with a warning if
+        it lies at the edge of the grid.
+      workdir: A folder in which each run gets its own subfolder. Repeat the call to resume an
+        interrupted comparison. If you add variants, seeds or rates, only the new runs are trained.
+      verbose: Whether to show progress.
+      **options: Other arguments of `fit`, such as `nodes` and `steps`. With `clock`, the variants
+        run on a simulated cluster, and the figure shows their progress over its time.
+
+    Returns:
+      A `Comparison`.
+
+    Raises:
+      ConfigError: An argument of a variant is invalid, or a run's subfolder holds a different run.
+
+    Examples:
+      >>> import numpy as np, optax, jaxdec
+      >>> x = np.ones(128, "f")
+      >>> study = jaxdec.compare(
+      ...     np.zeros((), "f"), lambda w, x: ((w - x) ** 2).mean(), train=x, test=x,
+      ...     optimizer=optax.sgd(0.1), nodes=4, steps=10, seeds=1, verbose=False,
+      ...     variants={"all-reduce": dict(algorithm="allreduce"), "ring": dict(topology="ring")},
+      ... )
+      >>> print(study)
+      variant     eval/loss  eval/loss_node_mean  sent per node  seeds
+      ----------  ---------  -------------------  -------------  -----
+      all-reduce  0.01153    0.01153              60.0 B         1
+      ring        0.01153    0.01153              80.0 B         1
+    """
+    seeds = _seeds(seeds)
+    if not isinstance(variants, Mapping) or not variants:
+        raise ConfigError(
+            f"variants={variants!r} must be a dict like {{'ring': dict(topology='ring')}}"
+        )
+    shared = replayable(dict(model=model, loss=loss, train=train, test=test, validation=validation))
+    shared |= dict(optimizer=optimizer, learning_rates=learning_rates, **options)
+    root = None if workdir is None else storage.path(workdir, "workdir")
+
+    # Check every variant first, so that a mistake in the last one does not appear hours later.
+    families: dict[str, trials.Family] = {}
+    for name, overrides in variants.items():
+        with _naming(name), silenced(not verbose or bool(families)):
+            families[name] = _family(name, Variant(shared, overrides), seeds, root)
+        warn_of_resets(name, shared, overrides)
+    is_first = script.is_first_process()
+    console = screen(quiet=not (verbose and is_first))
+
+    study = Comparison(dict.fromkeys(variants, ()), {name: [] for name in variants})
+    index: dict[str, list[dict[str, Any]]] = {name: [] for name in variants}
+    for _ in trials.train(list(families.values()), console):
+        for name in [name for name, family in families.items() if family.has_ended]:
+            tried = families.pop(name).trials
+            chosen = _choose_rate(name, tried, study)
+            study.outcomes[name] = [trial.outcome for trial in chosen]
+            study.results[name] = [trial.result for trial in chosen]
+            for trial in tried:
+                trial.result = None  # This frees the models of the other rates.
+            if errors := [trial.outcome.diverged for trial in chosen if trial.outcome.diverged]:
+                warn(f"variant {name!r} diverged: {errors[0]}")
+            if not (console.is_terminal or console.is_jupyter):
+                console.print(f"{name}: trained {len(tried)} runs", soft_wrap=True)
+            for outcome in study.outcomes[name]:
+                path = workdirs.run_path(str(name), outcome.config.seed, outcome.learning_rate)
+                index[name].append(workdirs.index_entry(path, outcome))
+            if root is not None and is_first:
+                write_json(root / workdirs.INDEX, {k: runs for k, runs in index.items() if runs})
+    return study
+
+
+def _family(
+    name: str, variant: Variant, seeds: Sequence[int], root: storage.Path | None
+) -> trials.Family:
+    """Checks a variant by building one of its runs, and returns those of all seeds and rates."""
+    experiment = variant.experiment(seeds[0], variant.rates[0])
+    if engine_table.row(engine := experiment.config.engine).uses_hub:
+        raise ConfigError(
+            f"engine={engine!r} trains one shared run, but compare trains many; remove `engine` to "
+            "simulate them"
+        )
+    with engines.connected(experiment.config) as processes:
+        example = experiment.build(processes)
+    if len(seeds) > 1 and example.settings.algorithm.gossips:
+        random_graphs.warn_if_shared(experiment.config, f"variant {name!r}")
+    members = [
+        trials.Trial(
+            functools.partial(variant.experiment, seed, rate),
+            None if root is None else root / workdirs.run_path(str(name), seed, rate),
+            rate,
+            keeps_result=True,
+        )
+        for rate, seed in itertools.product(variant.rates, seeds)
+    ]
+    return trials.Family(
+        members,
+        example,
+        variant.traced_optimizer,
+        functools.partial(_naming, name),
+        code_may_differ=variant.builds_model,
+    )
+
+
+def _choose_rate(
+    name: str, tried: Sequence[trials.Trial], study: Comparison
+) -> Sequence[trials.Trial]:
+    """Returns the runs in `tried` whose learning rate has the lowest mean final loss over seeds.
+
+    The mean loss of every learning rate is stored in `study.tuning[name]`.
+    """
+    by_rate = {x.rate: [y for y in tried if y.rate == x.rate] for x in tried if x.rate is not None}
+    if len(by_rate) < 2:
+        return tried
+    recorded = sorted({key for x in tried for key in x.outcome.metrics if key.endswith("/loss")})
+    validated = [key for key in recorded if key.startswith(f"eval/{VALIDATION}/")]
+    metric = [*validated, *recorded, "train/loss"][0]
+    means = {
+        rate: np.mean([x.outcome.final(metric) for x in runs]) for rate, runs in by_rate.items()
+    }
+    losses = study.tuning[name] = {
+        r: math.inf if np.isnan(x) else float(x) for r, x in means.items()
+    }
+    best = rates.best(losses)
+    if recorded and not validated:
+        warn(f"learning rates are chosen by {metric}, which biases it; pass validation data")
+    if rates.is_at_edge(losses):
+        warn(
+            f"the best learning rate of {name!r}, {best:g}, is at the edge of the grid; add "
+            f"{'smaller' if best == min(losses) else 'larger'} learning_rates"
+        )
+    return by_rate[best]
+
+
+def _seeds(seeds: Any) -> list[int]:
+    listed = np.arange(int(seeds)) if isinstance(seeds, numbers.Integral) else np.asarray(seeds)
+    if listed.ndim != 1 or listed.dtype.kind not in "iu" or not 0 < len(listed) == len(set(listed)):
+        raise ConfigError(
+            f"seeds={seeds!r} must be a positive count or a list of distinct integers"
+        )
+    return listed.tolist()
+
+
+@contextlib.contextmanager
+def _naming(variant: str) -> Iterator[None]:
+    """Prefixes a `ConfigError` with `variant`, the name of the compared configuration."""
+    try:
+        with arguments.keyword_errors():
+            yield
+    except ConfigError as error:
+        raise ConfigError(f"variant {variant!r}: {error}") from error

@@ -1,0 +1,346 @@
+"""Trains the runs of a comparison or a sweep, in batches and on all devices where it can."""
+
+import collections
+import contextlib
+import dataclasses
+import functools
+import itertools
+import math
+from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import jax
+from rich.console import Console
+
+from jaxdec import engines, storage
+from jaxdec._arrays import tree_bytes
+from jaxdec.config import random_graphs
+from jaxdec.console import ProgressBar, silenced
+from jaxdec.errors import TrainingDivergedError
+from jaxdec.loop import batched, idle_devices, lifecycle, lockstep
+from jaxdec.loop.reporter import Reporter
+from jaxdec.loop.reporting.metrics import history_of
+from jaxdec.loop.results.result import Result
+from jaxdec.loop.run_context import RunContext, keeping_compiled
+from jaxdec.loop.store import Store
+from jaxdec.run import device_memory
+from jaxdec.run.processes import JAX_PROCESSES
+from jaxdec.run.program import Program
+from jaxdec.run.run import Run
+from jaxdec.studies.outcome import Outcome
+from jaxdec.trainer import trainer
+from jaxdec.trainer.experiment import Experiment
+
+# Limits for one batch of runs: their number, and the parameters of all their nodes.
+MAX_RUNS = 32
+MAX_BYTES = 2**28
+
+
+@dataclasses.dataclass(eq=False)
+class Trial:
+    """One run, before and after its training.
+
+    Attributes:
+      experiment: Returns the run's description.
+      folder: Its workdir, or None if nothing is written.
+      rate: Its learning rate, or None if that is not varied.
+      keeps_result: Whether to collect the models in `result`.
+      when_built: Is called once the run has been built, and so has imported the user's modules.
+      outcome: The run's config and metrics, once it has ended.
+      metrics: The names of the metrics that its loss reports, once it has ended.
+      result: The result of a run that has finished.
+    """
+
+    experiment: Callable[[], Experiment]
+    folder: storage.Path | None
+    rate: float | None
+    keeps_result: bool = False
+    when_built: Callable[[], None] = lambda: None
+    outcome: Outcome = dataclasses.field(init=False, repr=False)
+    metrics: tuple[str, ...] = ()
+    result: Result | None = None
+
+    def end(self, run: Run, ending: Store | TrainingDivergedError) -> None:
+        """Takes the outcome from the store of the finished run, or from its error."""
+        self.metrics = tuple(run.program.objective.metrics)
+        if isinstance(ending, TrainingDivergedError):
+            self.outcome = Outcome(run.config, {}, {}, self.rate, str(ending))
+        elif self.keeps_result:
+            self.result = ending.result()
+            self.outcome = Outcome(run.config, self.result.history, self.result.summary, self.rate)
+        else:
+            self.outcome = Outcome(
+                run.config, history_of(ending.records), ending.summary, self.rate
+            )
+
+
+class Family:
+    """Runs that are described alike except for their seed and learning rate.
+
+    Args:
+      trials: The runs.
+      example: One of them, already built. It is not kept.
+      at_rate: Takes a run, and returns its optimizer as a function of a traced learning rate, or
+        None if the rate cannot be traced.
+      naming: Returns a context that adds the family's name to errors.
+      code_may_differ: Whether each run creates its own model or loss.
+      most: The most runs to batch together. The default is `MAX_RUNS`.
+
+    Attributes:
+      capacity: The most runs in one batch, or 0 if they must train one after another.
+      code_may_differ: Whether one run's traced functions may be wrong for another.
+    """
+
+    def __init__(
+        self,
+        trials: Sequence[Trial],
+        example: Run,
+        at_rate: Callable[[Program], batched.AtRate | None],
+        naming: Callable[[], contextlib.AbstractContextManager[None]],
+        *,
+        code_may_differ: bool,
+        most: int | None = None,
+    ):
+        self.trials = trials
+        self.naming = naming
+        self.steps = example.settings.steps
+        self.idle_note = idle_devices.note(example.settings)
+        if _is_measured(example.program):
+            device_memory.check(example.program)
+        self.capacity = _batch_size(example, len(trials), most or MAX_RUNS)
+        self.code_may_differ = code_may_differ
+        has_rates = self.capacity and len({trial.rate for trial in trials}) > 1
+        self._at_rate = at_rate if has_rates and at_rate(example.program) else None
+        # `Programs` keep one run's frozen parameters in memory, beside those of the next.
+        self._shares = len(trials) > 1 and tree_bytes(example.program.model.frozen) <= MAX_BYTES
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether each run has finished or diverged."""
+        return all(hasattr(trial, "outcome") for trial in self.trials)
+
+    def compiled_rate(self, trial: Trial) -> float | None:
+        """Returns the learning rate of a run if it is a constant of the compiled step."""
+        return None if self._at_rate else trial.rate
+
+    def code_of(self, program: Program) -> Hashable:
+        """Returns a value that is equal for runs that can share a compiled step."""
+        return batched.code_of(program) if self._shares and self.code_may_differ else None
+
+    def programs(self, run: Run) -> batched.Programs | None:
+        """Returns jitted functions for the runs with the code of `run`, if they can share any."""
+        if not self._shares:
+            return None
+        optimizer = self._at_rate(run.program) if self._at_rate else None
+        return batched.Programs(run, optimizer or (lambda _: run.program.tx))
+
+
+def capacity(program: Program) -> int:
+    """Returns how many simulated runs of this size fit into `MAX_BYTES`, and on one device."""
+    count = MAX_BYTES // (
+        program.model.bytes * program.settings.nodes + tree_bytes(program.model.frozen)
+    )
+    if not (count and _is_measured(program)):
+        return count
+    devices = program.placement.n // program.placement.nodes_per_device
+    # Runs that are stacked keep their initial states too.
+    each = devices * device_memory.needed(program) + tree_bytes(program.abstract_state())
+    return min(count, int((device_memory.limit() or 0) // each))
+
+
+def _is_measured(program: Program) -> bool:
+    """Returns whether a run's memory is worth a compilation before any run trains."""
+    is_alone = program.settings.traits.is_one_program and jax.process_count() == 1
+    return is_alone and not device_memory.is_tiny(program)
+
+
+def _batch_size(run: Run, count: int, most: int) -> int:
+    """Returns how many of `count` runs like `run` train together, or 0 if each trains alone."""
+    if not batched.can_batch(run.data) or random_graphs.redraw(
+        run.config
+    ):  # A batch shares its graph.
+        return 0
+    if run.program.placement.mesh is None:
+        return min(most, max(1, capacity(run.program)))
+    # With a run for each device, simulating uses all of them too, and compiles less.
+    return min(most, capacity(run.program)) if count >= run.program.placement.mesh.size else 0
+
+
+class _Batch(NamedTuple):
+    """Runs of one family that are on one device at the same time."""
+
+    family: Family
+    rate: float | None  # The learning rate, if it is a constant of the compiled step.
+    trials: Sequence[Trial]
+
+
+def train(families: Sequence[Family], console: Console) -> Iterator[Sequence[Trial]]:
+    """Trains all runs, shows the progress on `console`, and yields the runs as they end.
+
+    Runs that had finished before come first, so that a workdir of another experiment is reported
+    before anything is trained.
+    """
+    finished, alone = [], []
+    simulated = collections.defaultdict(list)
+    for family in families:
+        for trial in family.trials:
+            if not family.capacity:
+                alone.append((family, trial))
+            elif trial.folder is not None and (trial.folder / "summary.json").exists():
+                finished.append((family, trial))
+            else:
+                simulated[family, family.compiled_rate(trial)].append(trial)
+    devices = [_Device(device) for device in _usable_devices()]
+    batches = _divided([_Batch(*key, trials) for key, trials in simulated.items()], len(devices))
+    single = [family for family, _ in alone] + [x.family for x in batches if len(batches) == 1]
+    if note := next(filter(None, (family.idle_note for family in single)), None):
+        console.print(note, soft_wrap=True)
+
+    count = sum(len(family.trials) for family in families)
+    total = sum(len(family.trials) * family.steps for family in families)
+    with keeping_compiled(), ProgressBar(console, f"{count} runs", total) as bar:
+        for family, trial in finished + alone:
+            with family.naming(), silenced():
+                _train_alone(trial)
+            trainer.release_memory()
+            bar.advance(family.steps)
+            yield [trial]
+        for first in range(0, len(batches), len(devices)):
+            at_once = batches[first : first + len(devices)]
+            with silenced():
+                _train_at_once(list(zip(devices, at_once, strict=False)), bar)
+            trainer.release_memory()
+            yield [trial for batch in at_once for trial in batch.trials]
+
+
+def _usable_devices() -> Sequence[jax.Device | None]:
+    """Returns the host's devices, or [None] to keep to JAX's default device."""
+    is_chosen = getattr(jax.config, "jax_default_device", None) is not None
+    if is_chosen or jax.process_count() > 1 or jax.local_device_count() == 1:
+        return [None]
+    return jax.local_devices()
+
+
+def _divided(wholes: Sequence[_Batch], devices: int) -> list[_Batch]:
+    """Divides batches evenly, into as few as fit their capacity and give each device one."""
+    total = sum(len(whole.trials) for whole in wholes)
+    batches = []
+    for whole in wholes:
+        size = len(whole.trials)
+        for_devices = min(size, math.ceil(devices * size / total))
+        count = max(math.ceil(size / whole.family.capacity), for_devices)
+        # The larger batches come first, so that the others can be padded to their compiled size.
+        batches += [whole._replace(trials=whole.trials[i::count]) for i in range(count)]
+    return batches
+
+
+def _train_alone(trial: Trial) -> None:
+    experiment = trial.experiment()
+    with engines.connected(experiment.config) as processes:
+        run = experiment.build(processes, trial.folder)
+        trial.when_built()
+        try:
+            trial.end(run, engines.train(run, trial.folder, experiment.callbacks))
+        except TrainingDivergedError as error:
+            trial.end(run, error)
+
+
+class _Device:
+    """A device, with what its batches of runs leave for the next one."""
+
+    def __init__(self, device: jax.Device | None):
+        self._device = device
+        self._programs: dict[Hashable, batched.Programs | None] = {}
+        # Frozen arrays and their copies, by id. Holding an array keeps its id from being reused.
+        self._copies: dict[int, tuple[jax.Array, jax.Array]] = {}
+
+    @contextlib.contextmanager
+    def scope(self, family: Family) -> Iterator[None]:
+        """Makes this the default device, and names `family` in errors."""
+        selected = jax.default_device(self._device) if self._device else contextlib.nullcontext()
+        with selected, family.naming():
+            yield
+
+    def moved(self, run: Run) -> Run:
+        """Returns the run with its frozen parameters on this device. Call it inside `scope`."""
+
+        def move(x: Any) -> Any:
+            if not isinstance(x, jax.Array) or self._device is None or self._device in x.devices():
+                return x
+            if id(x) not in self._copies:
+                # An array that is committed to its device would make the step compile twice.
+                self._copies[id(x)] = x, jax.device_put(jax.device_get(x))
+            return self._copies[id(x)][1]
+
+        has_frozen = jax.tree.leaves(run.program.model.frozen)
+        return run.with_frozen(jax.tree.map(move, run.program.model.frozen)) if has_frozen else run
+
+    def programs(self, batch: _Batch, context: RunContext, rate: float) -> batched.Programs | None:
+        """Returns the `Programs` of a run. They are new unless an earlier run has the same code."""
+        key = batch.family, batch.rate, batch.family.code_of(context.run.program)
+        if key not in self._programs:
+            self._programs[key] = programs = batch.family.programs(context.run)
+            if programs is not None:
+                programs.prepare(context.state, rate)
+        return self._programs[key]
+
+    def keep_only(self, used: Collection[batched.Programs | None]) -> None:
+        """Frees the other programs."""
+        self._programs = {key: x for key, x in self._programs.items() if x in used}
+
+
+def _reporter(context: RunContext, programs: batched.Programs | None) -> Reporter:
+    """Returns the reporter of a run, which shares what `programs` have compiled and counted."""
+    run = context.run
+    shared = (programs.evaluation(run), programs.traffic(run)) if programs else ()
+    reporter = Reporter(context, *shared)
+    reporter.catch_up(reporter.traffic.bytes_until(reporter.step))
+    return reporter
+
+
+def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -> None:
+    """Trains one batch of runs on each device."""
+    end = bar.completed + sum(len(batch.trials) * batch.family.steps for _, batch in placed)
+    stores: dict[Trial, Store] = {}
+    contexts = {}
+    groups: dict[lockstep.Lockstep, list[Trial]] = {}
+    with contextlib.ExitStack() as stack:
+        for device, batch in placed:
+            scope = functools.partial(device.scope, batch.family)
+            with scope():
+                alike = collections.defaultdict(list)
+                first_with: dict[float | None, Run] = {}  # By the learning rate.
+                for trial in batch.trials:
+                    experiment = trial.experiment()
+                    like = first_with.get(trial.rate)
+                    run = device.moved(experiment.build(JAX_PROCESSES, trial.folder, like))
+                    trial.when_built()
+                    if not batch.family.code_may_differ:
+                        first_with.setdefault(trial.rate, run)
+                    stores[trial] = Store(run, trial.folder)
+                    starting = lifecycle.start_run(stores[trial], experiment.callbacks)
+                    if context := stack.enter_context(starting):
+                        contexts[trial] = context
+                        # A kill can leave runs at different steps.
+                        start = int(context.state.step)
+                        programs = device.programs(batch, context, trial.rate or 0.0)
+                        alike[programs, start].append(trial)
+                        bar.advance(start)
+                device.keep_only([programs for programs, _ in alike])
+                for (programs, _), trials in alike.items():
+                    members = [contexts[trial] for trial in trials]
+                    rates = [trial.rate or 0.0 for trial in trials]
+                    reporters = [_reporter(context, programs) for context in members]
+                    stepper = batched.BatchedRuns(members, rates, programs)
+                    groups[lockstep.Lockstep(reporters, stepper, scope)] = trials
+        lockstep.train(list(groups), bar.advance)
+        endings = itertools.chain.from_iterable(group.endings() for group in groups)
+        for trial, ending in zip(itertools.chain(*groups.values()), endings, strict=True):
+            if isinstance(ending, TrainingDivergedError):
+                trial.end(stores[trial].run, ending)
+            else:
+                stores[trial].measured = ending
+        bar.advance(end - bar.completed)
+    for trial, store in stores.items():
+        if store.summary:
+            trial.end(store.run, store)

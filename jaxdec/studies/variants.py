@@ -1,0 +1,184 @@
+"""Builds the `fit` arguments for each configuration, seed and learning rate of a comparison."""
+
+import copy
+import dataclasses
+import functools
+import inspect
+import itertools
+import math
+import reprlib
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import jax
+from ml_collections import ConfigDict
+
+from jaxdec.config.defaults import default_config
+from jaxdec.data.sources import EachNode
+from jaxdec.errors import ConfigError, warn
+from jaxdec.loop import batched
+from jaxdec.models import builders
+from jaxdec.run.program import Program
+from jaxdec.trainer import arguments
+from jaxdec.trainer.experiment import Experiment
+
+VALIDATION = "validation"
+_Tee = type(itertools.tee([0])[0])
+
+
+class Variant:
+    """One configuration in a comparison: the arguments of `fit`, except seed and learning rate.
+
+    Attributes:
+      rates: The learning rates to try, sorted from smallest to largest, or [None] if the learning
+        rate is not tuned.
+      builds_model: Whether the model is given as a function, which each run calls with its seed.
+    """
+
+    def __init__(self, shared: Mapping[str, Any], overrides: Mapping[str, Any]):
+        if not isinstance(overrides, Mapping):
+            raise ConfigError(
+                f"the variant {overrides!r} must be a dict of arguments for fit, "
+                "as in dict(nodes=4)"
+            )
+        given = dict(shared)
+        if overrides.keys() & {"steps", "epochs"}:
+            given |= {"steps": None, "epochs": None}
+        given |= replayable(overrides)
+        for name, instead in {"seed": "seeds", "workdir": "workdir", "verbose": "verbose"}.items():
+            if name in given:
+                raise ConfigError(
+                    f"{name}={given[name]!r} is not allowed, because compare sets {name} for each "
+                    f"run; use compare's {instead} argument"
+                )
+        if (validation := given.pop(VALIDATION)) is not None:
+            test = {} if given["test"] is None else {"": given["test"]}
+            given["test"] = test | {VALIDATION: validation}
+        self.rates = _grid(given.pop("learning_rates"))
+        self.builds_model = builders.is_builder(given["model"])
+        self._arguments = given
+
+    def experiment(self, seed: int, rate: Any) -> Experiment:
+        """Returns the parsed `fit` arguments of the run with this seed and learning rate."""
+        given = self._arguments | {
+            name: _rewound(self._arguments[name]) for name in ("train", "test")
+        }
+        optimizer, options = given["optimizer"], given.get("algorithm") or {}
+        if rate is not None and isinstance(optimizer, str | None):
+            options = {"name": options} if isinstance(options, str) else options
+            given["algorithm"] = {**options, "learning_rate": rate}
+        elif rate is not None:
+            given["optimizer"] = _with_rate(optimizer, rate)
+        return arguments.parse(**given, seed=seed)
+
+    def traced_optimizer(self, program: Program) -> batched.AtRate | None:
+        """Returns a function that maps a learning rate, which may be a JAX tracer, to an optimizer.
+
+        Returns None if only one learning rate is tried, or if the optimizer does not accept a
+        tracer as its learning rate.
+        """
+        if len(self.rates) == 1:
+            return None
+        if isinstance(self._arguments["optimizer"], str | None):
+            return batched.named_at_rate(program)
+
+        def algorithm(rate: Any) -> Any:
+            return dataclasses.replace(program.algorithm, own=self.experiment(0, rate).optimizer)
+
+        def try_update(rate: jax.Array) -> None:
+            algorithm(rate).trace(program.gossip, program.model.params, 0)
+
+        try:
+            jax.eval_shape(try_update, 1.0)
+        except (TypeError, ValueError):  # Some optax schedules branch on their peak rate.
+            return None
+        return lambda rate: algorithm(rate)(program.gossip)
+
+
+def warn_of_resets(name: str, shared: Mapping[str, Any], overrides: Mapping[str, Any]) -> None:
+    """Warns of the shared fields that a variant loses, because it replaces their whole group."""
+    given, defaults = {**shared, **overrides}, default_config()
+    is_set_elsewhere = {
+        "algorithm.name": isinstance(given["optimizer"], str),
+        "algorithm.learning_rate": given["learning_rates"] is not None,
+    }
+    lost = []
+    for group in overrides:
+        if not isinstance(defaults.get(group), ConfigDict):
+            continue
+        for field, value in _fields(shared.get(group)).items():
+            is_kept = field in _fields(overrides[group]) or is_set_elsewhere.get(f"{group}.{field}")
+            if not (is_kept or repr(value) == repr(defaults[group].get(field))):
+                lost.append(f"{group}.{field}={reprlib.repr(value)}")
+    if lost:
+        warn(
+            f"variant {name!r} resets the shared {', '.join(lost)}, because it replaces the whole "
+            "argument; repeat these fields in the variant, or set them only in those that use them"
+        )
+
+
+def _fields(group: Any) -> dict[str, Any]:
+    """Returns the fields that an argument of `fit` sets. An object takes the place of a name."""
+    return dict(group or {}) if isinstance(group, Mapping | ConfigDict | None) else {"name": group}
+
+
+def replayable(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the `fit` arguments `given`, with data iterators wrapped to cache their batches.
+
+    Every run of a comparison can then read the same batches, even from a generator.
+    """
+
+    def keep(data: Any) -> Any:
+        if isinstance(data, EachNode):
+            return EachNode(functools.cache(lambda node: keep(data.load(node))))
+        if type(data) is dict:
+            return {name: keep(each) for name, each in data.items()}
+        # The batches are copied because a loader may reuse its buffers.
+        return itertools.tee(map(copy.deepcopy, data), 1)[0] if isinstance(data, Iterator) else data
+
+    return {k: keep(v) if k in ("train", "test", VALIDATION) else v for k, v in given.items()}
+
+
+def _rewound(data: Any) -> Any:
+    """Returns `data` with each cached iterator replaced by a copy that starts at the first batch.
+
+    The cached iterators are the `itertools.tee` objects that `replayable` creates. Any other data
+    is returned unchanged.
+    """
+    if isinstance(data, EachNode):
+        return EachNode(lambda node: _rewound(data.load(node)))
+    if type(data) is dict:
+        rewound = {name: _rewound(each) for name, each in data.items()}
+        return data if all(rewound[name] is data[name] for name in data) else rewound
+    return copy.copy(data) if isinstance(data, _Tee) else data
+
+
+def _grid(rates: Iterable[float] | None) -> list[float] | list[None]:
+    if rates is None:
+        return [None]
+    try:
+        grid = sorted(set(map(float, rates)))
+    except (TypeError, ValueError):
+        grid = []
+    if not grid or not all(0 <= rate < math.inf for rate in grid):
+        raise ConfigError(f"learning_rates={rates!r} must list rates, such as [1e-3, 3e-3, 1e-2]")
+    return grid
+
+
+def _with_rate(optimizer: Any, rate: Any) -> Any:
+    """Passes the learning rate to a factory, `optimizer(rate)` or `optimizer(gossip, rate)`.
+
+    Returns the optimizer in the first case, and a function of `gossip` in the second.
+    """
+    if not callable(optimizer):
+        raise ConfigError(
+            "cannot try learning_rates, because optimizer is already built; pass a function of the "
+            "learning rate, such as optimizer=optax.adamw rather than optax.adamw(1e-3)"
+        )
+    parameters = inspect.signature(optimizer).parameters
+    required = [
+        x for x in parameters.values() if x.default is x.empty and x.kind < x.VAR_POSITIONAL
+    ]
+    if "gossip" in parameters or len(required) == 2:
+        return lambda gossip: optimizer(gossip, rate)
+    return optimizer(rate)

@@ -1,1 +1,0 @@
-"""`jaxdec.compare` and `jaxdec compare`: tables and figures for several runs."""

@@ -1,1 +1,0 @@
-"""Measures a cluster (`jaxdec calibrate`) and predicts step times on it (`jaxdec plan`)."""

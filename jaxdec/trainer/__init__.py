@@ -1,0 +1,1 @@
+"""The entry points that train, and the one builder of their runs."""

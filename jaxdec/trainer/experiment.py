@@ -1,0 +1,111 @@
+"""Builds the run of an experiment. Every entry point that trains does so in this way."""
+
+import dataclasses
+import functools
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any
+
+from ml_collections import ConfigDict
+
+from jaxdec import storage
+from jaxdec.config import elastic, factories
+from jaxdec.config.completion import changed, completed, frozen
+from jaxdec.config.task import Task
+from jaxdec.data.shards import Shards
+from jaxdec.loop.callbacks import Callback
+from jaxdec.loop.identity import consistency
+from jaxdec.run.build import build
+from jaxdec.run.optimizer.algorithm import Factory
+from jaxdec.run.processes import JAX_PROCESSES, Processes
+from jaxdec.run.run import Run
+from jaxdec.topology import changing
+from jaxdec.topology.labels import are_positions, in_order
+from jaxdec.trainer.epochs import steps_for
+from jaxdec.workdir.base_model import pinned
+
+
+@dataclasses.dataclass(frozen=True)
+class Experiment:
+    """A config, and whatever the user has passed as objects.
+
+    Attributes:
+      config: The config. Building the run does not change it.
+      task: The model, loss and data, or None if the config names them.
+      optimizer: The factory of the user's optimizer, or None if the config names one.
+      outer: Likewise for the outer optimizer, which follows several local steps.
+      epochs: The passes over the task's data, which replace `config.steps`.
+      callbacks: Functions that are called after each evaluation.
+      graphs: The topology, if it is a function of the step.
+      labels: The labels of `graphs`, or of the graph in `config.topology.graph`.
+      lift: Where the nodes run, if `config.lift` leaves that open and the caller has chosen.
+    """
+
+    config: ConfigDict
+    task: Task | None = None
+    optimizer: Factory | None = None
+    outer: Factory | None = None
+    epochs: float | None = None
+    callbacks: Sequence[Callback] = ()
+    graphs: Callable[[int], Any] | None = None
+    labels: Sequence[Hashable] | None = None
+    lift: str | None = None
+
+    def build(
+        self,
+        processes: Processes = JAX_PROCESSES,
+        folder: storage.Path | None = None,
+        like: Run | None = None,
+    ) -> Run:
+        """Builds the run, and checks that all processes have built the same one.
+
+        The run takes what its workdir `folder` has settled, such as a pretrained model's revision.
+        An elastic run takes its size from the job. `like` is a run with the same code, whose traced
+        functions can serve another seed.
+
+        Raises:
+          ConfigError: The experiment is invalid on some process, or differs between processes.
+        """
+        config = consistency.config_for_workdir(completed(self.config), folder, processes)
+        if config.clock.enabled:
+            from jaxdec.engines.simulator.check import checked
+
+            config = changed(config, clock={"method": factories.clock_method(config)})
+            checked(config)
+        if self.task is not None and self.epochs is not None:
+            # Resizing an elastic run must not change its steps, so they count the given batches.
+            fitted = elastic.resized(config, processes)
+            steps = steps_for(self.epochs, self.task.train, config.batch_size, fitted, processes)
+            config = changed(config, steps=steps)
+        graphs, labels = self._named_graphs()
+
+        def make(fitted: ConfigDict) -> Run:
+            fitted = pinned(fitted, folder)
+            run = build(
+                changed(fitted, lift=self.lift) if self.lift else fitted,
+                self.task,
+                self.optimizer,
+                outer=self.outer,
+                graphs=graphs,
+                labels=labels,
+                processes=processes,
+                like=like,
+            )
+            if self.lift:  # The workdir stays that of the config.
+                run = dataclasses.replace(run, config=frozen(changed(run.config, lift=fitted.lift)))
+            return run
+
+        for_job = functools.partial(elastic.build_for_job, config, processes, make)
+        return consistency.built(elastic.resized(config, processes), for_job, processes)
+
+    def _named_graphs(self) -> tuple[Callable[[int], Any] | None, Sequence[Hashable] | None]:
+        """Returns the topology function, if there is one, and the labels that name the nodes."""
+        graphs, labels, train = self.graphs, self.labels, self.task and self.task.train
+        if graphs is None or labels is None:
+            return graphs, labels
+        shards = train if isinstance(train, Shards) else None
+        are_names = shards.has_values(labels) if shards else not are_positions(in_order(labels))
+        if are_names:
+            return changing.in_order_of(labels, graphs), labels
+        if shards:
+            shards.check_order(labels)
+        return graphs, None

@@ -1,1 +1,0 @@
-"""Training code that all execution engines share, such as set-up, evaluation and checkpoints."""

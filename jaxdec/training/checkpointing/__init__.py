@@ -1,1 +1,0 @@
-"""Workdirs and checkpoints: saving, resuming and restoring runs."""

@@ -1,0 +1,325 @@
+"""Creates and checks the workdir, the folder that holds the files of one run."""
+
+import contextlib
+import json
+import platform
+import shlex
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, TypeVar
+
+from flax.traverse_util import unflatten_dict
+from ml_collections import ConfigDict
+
+from jaxdec import storage
+from jaxdec.config import elastic, serialization, task
+from jaxdec.config.factories import ALL_REDUCING, differences
+from jaxdec.config.saved_fields import dotted
+from jaxdec.errors import ConfigError, print_warning
+from jaxdec.storage import read_if_exists, retried, write_whole
+from jaxdec.workdir import per_node
+
+T = TypeVar("T")
+
+OUTPUTS = ("summary.json", "metrics.jsonl", "checkpoints", "plots")
+DIVERGED = "diverged.txt"  # It tells a sweep that the run's job need not be submitted again.
+FIRST_HOST = "first_host.txt"  # Without a shared disk, the other hosts note who has the run.
+
+# These fields may change when a run resumes, because they change what it learns only by rounding.
+# The exceptions are `accumulate`, `node_microbatches` and `restore_rule`.
+_FIXED_WHEN_FINISHED = ("eval_examples", "recalibrate_batches", "accumulate")
+_RECORDED = (
+    *_FIXED_WHEN_FINISHED,
+    *("log_every", "eval_every", "checkpoint_every", "keep_every", "outer.checkpoint_minutes"),
+    *("watchdog_seconds", "profile_steps", "wandb", "max_executables", "allow_unstable"),
+    *("lift", "vmapped", "mesh.node", "mesh.data", "mesh.model", "model_parallel"),
+    *("compiler_options", "wire_compression", "model.remat", "model.flash_attention"),
+    *("restore_rule", "data.data_dir", "checkpoint_minutes", "node_microbatches"),
+)
+_MAY_CHANGE = frozenset(_RECORDED) | {
+    *("elastic", "check_workdir", "eval_batch", "eval_nodes", "disable_passes", "deterministic"),
+}
+# Those that change a run's final scores only by rounding.
+HARMLESS = _MAY_CHANGE - {
+    *_FIXED_WHEN_FINISHED,
+    *("node_microbatches", "restore_rule", "elastic", "eval_nodes", "data.data_dir"),
+}
+_SIZES = ("nodes", "batch_size", "accumulate")  # An elastic run fits these to its job.
+
+
+def create_or_resume(workdir: storage.Path, config: ConfigDict) -> dict[str, Any] | None:
+    """Writes config.json to a new workdir, or checks that an existing one holds the same run.
+
+    Returns:
+      The run's summary if it has already finished, or else None.
+
+    Raises:
+      ConfigError: The folder holds a different run, or cannot be written.
+    """
+    with _as_unusable(workdir):
+        workdir.mkdir(parents=True, exist_ok=True)
+        if check(workdir, config):
+            _warn_of_changes(workdir, config)
+        else:
+            text = json.dumps(serialization.to_json(config), indent=2) + "\n"
+            storage.write_atomically(workdir / "config.json", text.encode())
+        return read_summary(workdir)
+
+
+def check(workdir: storage.Path, config: ConfigDict) -> bool:
+    """Returns whether a workdir already holds the run of `config`. Writes nothing.
+
+    Raises:
+      ConfigError: The folder holds a different run, or cannot be read.
+    """
+    path = workdir / "config.json"
+    with _as_unusable(workdir):
+        if retried(f"reading {path}", path.exists):
+            _check_same_run(workdir, config)
+            return True
+        if problem := saved_elsewhere(workdir):
+            raise ConfigError(problem)
+        if found := [name for name in OUTPUTS if (workdir / name).exists()]:
+            raise ConfigError(
+                f"--workdir={workdir} holds outputs ({', '.join(found)}) of an unknown run, "
+                "without its config.json, so that run cannot be resumed; use another --workdir"
+            )
+    return False
+
+
+def saved_elsewhere(workdir: storage.Path) -> str:
+    """Returns why a run must not start anew, if this host has sent its checkpoints to another."""
+    if (note := read_if_exists(workdir / FIRST_HOST)) is None:
+        return ""
+    if copies := sorted(path.parent for path in workdir.glob("*/checkpoints")):
+        return (
+            f"--workdir={workdir} holds no checkpoint itself, but {copies[-1]} on "
+            f"{platform.node()} does; move that folder's contents up into {workdir}"
+        )
+    return (
+        f"--workdir={workdir} has no checkpoint on the first host, but {platform.node()} has sent "
+        f"some to {note.decode().strip() or 'another'}; copy the folder from there, or, to start "
+        f"anew, use another --workdir or remove the file {workdir / FIRST_HOST} on all hosts"
+    )
+
+
+@contextlib.contextmanager
+def _as_unusable(workdir: storage.Path) -> Iterator[None]:
+    try:
+        with storage.as_os_error():
+            yield
+    except (OSError, json.JSONDecodeError) as error:
+        raise ConfigError(
+            f"--workdir={workdir} cannot be used: {error}; choose another folder"
+        ) from error
+
+
+def _check_same_run(workdir: storage.Path, config: ConfigDict) -> None:
+    theirs, ours = read_config(workdir, f"--workdir={workdir}"), serialization.fields_of(config)
+    if ours["elastic"] and _is_resized(theirs, ours):
+        theirs |= {name: ours[name] for name in _SIZES}
+    is_finished = read_summary(workdir) is not None
+    ignored = _MAY_CHANGE - set(_FIXED_WHEN_FINISHED) if is_finished else _MAY_CHANGE
+    if found := differences(_compared(theirs, ignored), _compared(ours, ignored)):
+        remedy = f"{_how_to_resume(workdir, theirs)}, or use another --workdir for a new run"
+        if all(each.startswith("steps: ") for each in found):
+            remedy = f"to train further, use another --workdir with config.restore={workdir}"
+        elif all(each.startswith(("restore: ", "skip_batches: ")) for each in found):
+            remedy += f", which can start from config.restore={workdir}/checkpoints/STEP"
+        elif all(each.startswith("nodes: ") for each in found):
+            remedy = "set config.elastic=True to resume it, or use another --workdir"
+        raise ConfigError(
+            f"--workdir={workdir} holds another run, with {'; '.join(found)}; {remedy}"
+        )
+    if changed := serialization.changed_files(_json(workdir / "config.json"), config):
+        raise ConfigError(
+            f"--workdir={workdir} holds a run that began with other input files "
+            f"(config.{', config.'.join(changed)}); put those back, or use another --workdir, "
+            f"which can start from config.restore={workdir}"
+        )
+
+
+def _how_to_resume(workdir: storage.Path, saved: dict[str, Any]) -> str:
+    if saved["task"]["file"] == task.OBJECTS:
+        return "pass the values before 'vs.' to resume it"
+    path = shlex.quote(str(workdir) if "/" in str(workdir) else f"./{workdir}")  # Not a recipe.
+    return f"continue it with jaxdec train --config={path} --workdir={path}"
+
+
+def _is_resized(theirs: dict[str, Any], ours: dict[str, Any]) -> bool:
+    """Returns whether two configs differ in nodes, or in `accumulate` and the batch's rounding."""
+    if theirs["nodes"] != ours["nodes"]:
+        return True
+    shares = max(elastic.shares_per_node(ConfigDict(each)) for each in (theirs, ours))
+    is_rounded = abs(theirs["batch_size"] - ours["batch_size"]) < ours["nodes"] * shares
+    return theirs["accumulate"] != ours["accumulate"] and is_rounded
+
+
+def _warn_of_changes(workdir: storage.Path, config: ConfigDict) -> None:
+    """Warns of the accepted changes that affect what a run learns."""
+    theirs, ours = read_config(workdir, f"--workdir={workdir}"), serialization.fields_of(config)
+    names = (*_SIZES, "restore_rule")
+    found = "; ".join(differences({x: theirs[x] for x in names}, {x: ours[x] for x in names}))
+    before, now = elastic.microbatch_size(theirs), elastic.microbatch_size(ours)
+    if found and read_summary(workdir) is not None:
+        print_warning(
+            f"--workdir={workdir} holds a finished run with {found}, so its results are those of "
+            "the values before 'vs.'; use another --workdir to train with the new ones"
+        )
+    elif before != now and config.task.file is not None:
+        print_warning(
+            f"the run resumes with {found}, so your loss gets {now} examples at a time instead of "
+            f"{before}; unless it is a mean over examples, resume with the values before 'vs.'"
+        )
+
+
+def _size_fields(stored: dict[str, Any], config: ConfigDict) -> dict[str, Any]:
+    """Returns the updates to a saved config when its run resumes with another number of nodes.
+
+    `stored` is the saved config. The new node count and batch size come from `config`.
+    """
+    mesh = stored["mesh"] | {"node": config.mesh.node}
+    return {"nodes": config.nodes, "batch_size": config.batch_size, "mesh": mesh, "elastic": True}
+
+
+def record_size(workdir: storage.Path, config: ConfigDict) -> None:
+    """Updates config.json when a run resumes with another number of nodes or other settings."""
+    stored = _json(workdir / "config.json")
+    theirs = dotted(serialization.read(stored))
+    ours = dotted(serialization.fields_of(config))
+    changes = {name: ours[name] for name in _RECORDED if ours[name] != theirs[name]}
+    stored = serialization.updated(stored, changes)
+    if (stored["nodes"], stored["batch_size"]) != (config.nodes, config.batch_size):
+        write_json(workdir / "config.json", stored | _size_fields(stored, config))
+    elif changes:
+        write_json(workdir / "config.json", stored)
+
+
+def split_path(path: storage.Path) -> tuple[storage.Path, int | None]:
+    """Returns the workdir of a path, and the step if the path names one of its checkpoints.
+
+    >>> split_path(storage.path("run/checkpoints/40"))
+    (PosixPath('run'), 40)
+    """
+    is_step = path.parent.name == "checkpoints" and path.name.isdecimal()
+    if not is_step or retried(f"reading {path}", (path / "config.json").exists):
+        return path, None
+    folder = path.parent.parent
+    is_of_node = folder.parent.name == per_node.FOLDER and not (folder / "config.json").exists()
+    return folder.parent.parent if is_of_node else folder, int(path.name)
+
+
+def read_summary(workdir: storage.Path) -> dict[str, Any] | None:
+    """Returns the summary of a finished run, or None if the run has not finished.
+
+    Raises:
+      ConfigError: The summary is damaged.
+    """
+    path = workdir / "summary.json"
+    if (content := read_if_exists(path)) is None:
+        return None
+    with contextlib.suppress(ValueError):
+        if isinstance(summary := json.loads(content), dict):
+            return summary
+    raise ConfigError(
+        f"{path} is damaged; remove it and rerun the training command, which resumes from the last "
+        "checkpoint and writes it again"
+    )
+
+
+def read_or_empty(path: storage.Path) -> dict[str, Any]:
+    """Returns a file's JSON object, if any. The check of the workdir reports an invalid file."""
+    try:
+        return dict(json.loads(read_if_exists(path) or "{}"))
+    except (TypeError, ValueError):
+        return {}
+
+
+def num_nodes_of(
+    folder: storage.Path,
+    config: ConfigDict,
+    field: str = "config.restore",
+    *,
+    may_switch: bool = False,
+) -> int:
+    """Returns the node count of a saved run, after checking that it is compatible with `config`.
+
+    Args:
+      folder: The workdir of the saved run.
+      config: The config of the new run.
+      field: The option that named the folder, for error messages.
+      may_switch: Whether one of the runs may gossip, and the other use an all-reduce.
+
+    Raises:
+      ConfigError: The folder holds no run, or one with a different model or algorithm.
+    """
+    theirs = read_config(folder, f"{field}={folder}")
+    ours = serialization.fields_of(config)
+    if may_switch and is_switch(theirs, ours):
+        ours["algorithm"] = theirs["algorithm"]
+    if found := differences(_shape_of(theirs), _shape_of(ours)):
+        raise ConfigError(
+            f"{field}={folder} has a different model or algorithm ({'; '.join(found)}); set these "
+            "config fields to the saved values, which come before 'vs.'"
+        )
+    return theirs["nodes"]
+
+
+def is_switch(before: dict[str, Any], now: dict[str, Any]) -> bool:
+    """Returns whether one of two configs gossips, and the other uses an all-reduce."""
+    return sum(config["algorithm"]["name"] in ALL_REDUCING for config in (before, now)) == 1
+
+
+def read_config(folder: storage.Path, named: str) -> dict[str, Any]:
+    """Reads a workdir's config.json, with defaults for the fields that it lacks.
+
+    `named` is how error messages refer to the workdir.
+
+    Raises:
+      ConfigError: The folder holds no run, or one from a newer version of jaxdec.
+    """
+    return _parsed(folder, named, serialization.read)
+
+
+def saved_config(folder: storage.Path, named: str) -> ConfigDict:
+    """Like `read_config`, but returns a config from which the run can be built again."""
+    return _parsed(folder, named, serialization.to_config)
+
+
+def _parsed(folder: storage.Path, named: str, parse: Callable[..., T]) -> T:
+    try:
+        content = _json(folder / "config.json")
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{named} holds no run ({error}); check the path") from error
+    try:
+        return parse(content, folder)
+    except ValueError as error:
+        raise ConfigError(f"{named} cannot be read: {error}") from error
+
+
+def _json(path: storage.Path) -> dict[str, Any]:
+    if (stored := read_if_exists(path)) is None:
+        raise FileNotFoundError(f"{path} does not exist")
+    content = json.loads(stored)
+    if not isinstance(content, dict):
+        raise OSError(f"{path.name} is not a config, because it does not hold a JSON object")
+    return content
+
+
+def _compared(config: dict[str, Any], ignored: Iterable[str] = _MAY_CHANGE) -> dict[str, Any]:
+    """Returns a config without the fields that may change when its run is resumed."""
+    unused = () if config["clock"]["enabled"] else ("clock.method",)
+    fields = unflatten_dict(dotted(config) | dict.fromkeys((*ignored, *unused)), sep=".")
+    return fields | {"task": task.label(config["task"])}
+
+
+def _shape_of(config: dict[str, Any]) -> dict[str, Any]:
+    """Returns the config fields that determine the shapes of one node's state."""
+    algorithm = {"name": config["algorithm"]["name"]}
+    if config["task"]["file"] is not None:
+        return {"algorithm": algorithm}  # A custom task may use `config.model` in any way.
+    return {"model": _compared(config)["model"], "algorithm": algorithm}
+
+
+def write_json(path: storage.Path, content: dict[str, Any]) -> None:
+    """Writes a JSON file atomically."""
+    write_whole(path, json.dumps(content, indent=2) + "\n")

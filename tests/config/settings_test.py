@@ -1,0 +1,49 @@
+"""A config is resolved once per run, and `fit` shares its defaults."""
+
+import inspect
+from unittest import mock
+
+import numpy as np
+import pytest
+
+import jaxdec
+from jaxdec.config import factories
+from jaxdec.config.validate import validate
+from jaxdec.run.build import build
+
+
+def test_a_run_builds_its_topology_mesh_and_partition_once(monkeypatch):
+    spies = []
+    for module, name in [
+        (jaxdec.topology, "by_name"),
+        (factories, "mesh_sizes"),
+        (factories, "make_partition"),
+    ]:
+        spies.append(mock.Mock(wraps=getattr(module, name)))
+        monkeypatch.setattr(module, name, spies[-1])
+    jaxdec.fit(np.ones(2, "f"), lambda w, x: (x @ w).mean(), train=np.ones((128, 2), "f"), steps=1)
+    assert [spy.call_count for spy in spies] == [1, 1, 1]
+    build(jaxdec.default_config(), abstract=True).program.train_step()
+    assert [spy.call_count for spy in spies] == [2, 2, 2]
+
+
+def test_rescaled_momentum_warns_of_a_restore_after_a_decay_to_zero():
+    config = jaxdec.default_config()
+    config.algorithm.update(name="decentlam", rescale_momentum=True)
+    config.update(topology={"name": "ring"}, schedule={"name": "cosine"})
+    validate(config, abstract=True)
+    config.restore = "earlier"
+    with pytest.warns(UserWarning, match="restore an earlier checkpoint"):
+        validate(config, abstract=True)
+    config.schedule.end = 0.1
+    validate(config, abstract=True)
+
+
+def test_the_keywords_of_fit_have_the_defaults_of_the_config():
+    config = jaxdec.default_config().to_dict()
+    config |= {"topology": config["topology"]["name"]}
+    parameters = inspect.signature(jaxdec.fit).parameters
+    defaults = {name: each.default for name, each in parameters.items() if name in config}
+    defaults = {name: x for name, x in defaults.items() if x is not None and name != "model"}
+    assert defaults.keys() >= {"topology", "eval_every", "batch_size"}
+    assert defaults == {name: config[name] for name in defaults}

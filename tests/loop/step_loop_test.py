@@ -1,0 +1,148 @@
+"""Tests the loop that takes several steps in one call, against one call per step."""
+
+import itertools
+import types
+
+import jax
+import numpy as np
+import optax
+import pytest
+
+import jaxdec
+from jaxdec.loop import step_loop
+from tests.support import runs
+
+X = np.random.default_rng(0).normal(size=(50, 3)).astype(np.float32)
+SOURCES = {
+    "shared": X,
+    "own": jaxdec.each_node(lambda node: X[node * 10 : node * 11 + 7]),
+    "subset": jaxdec.data.dataset.Subset(jaxdec.data.indexed.Arrays(X, "x"), np.arange(3, 40)),
+}
+# The algorithms that gossip, also on graphs that change from step to step.
+GOSSIPING = [
+    name
+    for name, row in jaxdec.algorithms.TABLE.items()
+    if row.models_sent and not (row.needs_static_symmetric or row.needs_tree)
+]
+NEEDED = {"decentlam": {"momentum": 0.5}, "deep_squeeze": {"consensus_rate": 0.1}}
+
+
+def loss(w, x, key, step):
+    return ((x @ w - jax.random.normal(key, x.shape[:1]) - 0.1 * step) ** 2).mean()
+
+
+def fit(**options):
+    fields = dict(train=X, test=X, optimizer=optax.adam(0.1), nodes=4, batch_size=8, steps=23)
+    fields |= dict(lift="simulate", log_every=6, eval_every=10, verbose=False)
+    return jaxdec.fit(np.ones(3, "f"), loss, **fields | options)
+
+
+@pytest.fixture
+def counts(monkeypatch):
+    """Gets the number of steps of each call of a loop."""
+    found, call = [], step_loop.StepLoop.__call__
+
+    def counted(loop, state, batches, *others):
+        found.append(len(batches) // 4)
+        return call(loop, state, batches, *others)
+
+    monkeypatch.setattr(step_loop.StepLoop, "__call__", counted)
+    return found
+
+
+@pytest.mark.weekly("own-options1")
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("source", "options"),
+    [
+        ("shared", {}),
+        ("own", {"local_steps": 3, "delay": 1}),
+        ("subset", {"topology": {"name": "ring", "mean_every": 3}}),
+    ],
+)
+def test_a_loop_computes_what_single_steps_do(source, options, counts):
+    expected = fit(train=SOURCES[source], disable_passes="step_loop", **options)
+    assert not counts
+    found = fit(train=SOURCES[source], **options)
+    assert counts == [1, 1, 4, 4, 2, 6, 2, 3]
+    np.testing.assert_allclose(found.node(2), expected.node(2), 1e-5)
+    for name, curve in runs.untimed(expected.history).items():
+        assert found.history[name].keys() == curve.keys()
+        np.testing.assert_allclose([*found.history[name].values()], [*curve.values()], 1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.weekly(
+    "*dmsgd", "*adamw", "dsgd*", "m*", "deep_squeeze", "gradient_tracking", "slowmo"
+)
+@pytest.mark.parametrize("name", GOSSIPING)
+def test_each_algorithm_follows_the_topology_in_a_loop(name, counts):
+    options = dict(optimizer=name, algorithm={"learning_rate": 0.01} | NEEDED.get(name, {}))
+    options |= dict(test=None, steps=9)
+    expected = fit(disable_passes="step_loop", **options)
+    np.testing.assert_allclose(fit(**options).node(2), expected.node(2), 1e-5)
+    assert counts
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [{}, {"vmapped": False}, {"weight_nodes": "examples"}])
+def test_one_program_evaluates_as_several_do(options):
+    options = options | dict(train=SOURCES["own"], test={"": X, "few": X[:3]}, eval_batch=16)
+    expected = fit(steps=3, disable_passes="step_loop", **options).summary
+    found = fit(steps=3, **options).summary
+    names = [name for name in expected if name.startswith(("eval/", "consensus"))]
+    assert len(names) == 7
+    for name in names:
+        np.testing.assert_allclose(found[name], expected[name], 1e-5)
+
+
+@pytest.mark.slow
+def test_a_collective_in_the_loss_does_not_count_the_mean_model():
+    def counting(w, x):
+        return ((x @ w) ** 2).mean(), {"count": jax.lax.psum(1.0, "node")}
+
+    fields = dict(train=X, test=X, nodes=4, batch_size=8, steps=1, lift="simulate", verbose=False)
+    summary = jaxdec.fit(np.ones(3, "f"), counting, **fields).summary
+    assert (summary["eval/count"], summary["eval/count_nodes"]) == (1, [4] * 4)
+
+
+@pytest.mark.slow
+def test_the_bits_do_not_depend_on_where_calls_begin(tmp_path):
+    def fail(progress):
+        raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):
+        fit(workdir=tmp_path, log_every=1, eval_every=7, callbacks=[fail])
+    resumed = fit(workdir=tmp_path, log_every=1, eval_every=7)
+    np.testing.assert_array_equal(resumed.node(1), fit(log_every=50, eval_every=50).node(1))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options",
+    [{"train": itertools.repeat(X[:8])}, {"participation": 0.5}, {"vmapped": False}],
+    ids=["iterator", "participation", "node by node"],
+)
+def test_other_runs_take_single_steps(options, counts):
+    assert fit(steps=3, test=None, **options).summary["steps"] == 3
+    assert not counts
+
+
+@pytest.mark.parametrize("step_seconds", [1e-4, 0.03, 2.0])
+@pytest.mark.parametrize("log_every", [70, 10**6])
+def test_a_call_is_short_enough_for_ctrl_c(step_seconds, log_every, monkeypatch):
+    monkeypatch.setattr(step_loop, "CALL_SECONDS", 0.25)
+    intervals = dict(log_every=log_every, eval_every=10**6, checkpoint_every=10**6)
+    settings = types.SimpleNamespace(steps=2000, profile_steps=0, keep_every=None, **intervals)
+    loop = types.SimpleNamespace(capacity=100)
+    now, busy_until, taken = 0.0, 0.0, []
+    pace = step_loop.Pace(settings, loop, lambda: now)
+    while sum(taken) < 2000:
+        taken.append(pace.next_count(sum(taken)))
+        now = max(now + 1e-4, busy_until)  # The host waits for the previous call.
+        busy_until = now + taken[-1] * step_seconds
+        if sum(taken) % log_every == 0:
+            now = busy_until
+    assert sum(taken) == 2000
+    assert max(taken) * step_seconds <= max(0.25, step_seconds)
+    assert step_seconds > 1e-3 or len(taken) < 35

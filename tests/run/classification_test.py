@@ -1,0 +1,44 @@
+"""The built-in loss reads labels as classes, or refuses them."""
+
+import numpy as np
+import pytest
+from scipy.special import log_softmax
+
+import jaxdec
+from jaxdec.errors import ConfigError
+from jaxdec.run.tasks import classification
+
+LOGITS = np.random.default_rng(0).normal(size=(4, 300)).astype("f")
+LABELS = np.array([0, 7, 255, 20])
+LOGITS[1, 7] = 9
+
+
+def scores(labels):
+    return jaxdec.make_loss()(lambda x: x, {"inputs": LOGITS, "labels": labels}, None, False)
+
+
+@pytest.mark.parametrize("dtype", [np.uint8, np.int32, np.float32])
+@pytest.mark.parametrize("shape", [(4,), (4, 1)])
+def test_labels_of_any_type_may_be_a_column(shape, dtype):
+    labels = LABELS.astype(dtype).reshape(shape)
+    expected = -log_softmax(LOGITS, axis=1)[range(4), LABELS].mean()
+    for loss, metrics in scores(labels), classification.scores_with_top5(LOGITS, labels):
+        assert float(loss) == pytest.approx(expected, rel=1e-5)
+        assert (metrics["accuracy"], metrics["weight"]) == (0.25, 4)
+    assert metrics["top5_accuracy"] == 0.25
+
+
+@pytest.mark.parametrize("labels", [np.eye(300)[LABELS], LABELS[:1], LABELS.reshape(2, 2)])
+def test_other_shapes_are_refused(labels):
+    with pytest.raises(ConfigError, match=r"labels of a batch have the shape .* soft labels"):
+        scores(labels)
+
+
+def test_axes_of_size_one_do_not_matter():
+    assert scores(LABELS[np.newaxis])[0] == scores(LABELS)[0]
+
+
+def test_a_fraction_is_no_class():
+    assert np.isnan(scores(LABELS + 0.5)[0])
+    with pytest.warns(UserWarning, match="labels has fractions"):
+        jaxdec.data.ArrayExamples(LOGITS, LABELS + 0.5)

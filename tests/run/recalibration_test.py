@@ -1,0 +1,94 @@
+"""Recomputed batch statistics describe the batches, or a warning says that they do not."""
+
+import itertools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+import jaxdec
+from jaxdec.run.evaluation.recalibration import recompute
+
+BATCHES = np.random.default_rng(0).normal(5, 2, (4, 16, 3)).astype("f")
+
+
+@pytest.mark.parametrize("momentum", [0, 0.9, 0.999])
+def test_moving_averages_forget_their_start(momentum):
+    def update(state, x):
+        mean = momentum * state["mean"] + (1 - momentum) * x.mean(0)
+        return state | {"mean": mean, "var": state["var"] + 0.01 * (x.var(0) - state["var"])}
+
+    start = dict(mean=jnp.full(3, -70.0), var=jnp.ones(3), fixed=jnp.ones(2), key=jax.random.key(0))
+    found = recompute(update, start, list(BATCHES))
+    np.testing.assert_allclose(found["mean"], BATCHES.mean((0, 1)), rtol=1e-4)
+    np.testing.assert_allclose(found["var"], BATCHES.var(1).mean(0), rtol=1e-4)
+    np.testing.assert_array_equal(found["fixed"], 1)
+
+
+@pytest.mark.parametrize("dtype", ["int32", "float32"])
+def test_averages_with_a_counter_are_continued_with_a_warning(dtype):
+    def update(state, x):
+        return 0.9 * state[0] + 0.1 * x.mean(), state[1] + 1
+
+    with pytest.warns(UserWarning, match=r"recalibrate_batches=4 keeps 66% .* at least 29"):
+        mean, count = recompute(update, (jnp.zeros(()), jnp.zeros((), dtype)), list(BATCHES))
+    assert count == 4
+    np.testing.assert_allclose(mean, BATCHES.mean((1, 2)) @ [0.0729, 0.081, 0.09, 0.1], rtol=1e-5)
+
+
+def test_a_decaying_maximum_is_not_taken_for_an_average():
+    found = recompute(lambda top, x: jnp.maximum(0.25 * top, x.max()), jnp.ones(()), list(BATCHES))
+    assert found == BATCHES[-1].max()
+
+
+@pytest.mark.slow
+def test_absent_nodes_need_recalibration():
+    x, norm = BATCHES.reshape(-1, 3), nnx.BatchNorm(3, rngs=nnx.Rngs(0))
+    fields = dict(
+        train=x, optimizer=optax.sgd(0.1), nodes=4, batch_size=64, participation=0.25, steps=2
+    )
+    with pytest.raises(UserWarning, match="statistics of absent nodes; set recalibrate_batches"):
+        jaxdec.fit(norm, lambda m, x: m(x).mean(), **fields)
+    model = jaxdec.fit(norm, lambda m, x: m(x).mean(), recalibrate_batches=2, **fields).model
+    np.testing.assert_allclose(model.mean[...], x.mean(0), rtol=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lift", ["simulate", "mesh"])
+def test_a_pass_takes_a_microbatch_that_mixes_the_nodes(lift):
+    rows = set()
+
+    def loss(model, x, train):
+        if train:
+            jax.debug.callback(lambda: rows.add(len(x)))
+        return model(x).mean()
+
+    fields = dict(nodes=2, batch_size=32, accumulate=4, recalibrate_batches=2, steps=1, lift=lift)
+    model = jaxdec.fit(
+        nnx.BatchNorm(1, rngs=nnx.Rngs(0)),
+        loss,
+        train=jaxdec.each_node(lambda node: np.full((16, 1), 2.0 + 6 * node, "f")),
+        optimizer=optax.sgd(0.1),
+        verbose=False,
+        **fields,
+    ).model
+    jax.effects_barrier()
+    assert rows == {4}
+    np.testing.assert_allclose([model.mean[0], model.var[0]], [5, 9], rtol=1e-4)
+
+
+@pytest.mark.slow
+def test_the_rows_of_an_iterator_stay_together():
+    """Two consecutive rows are a pair, whose difference is 1."""
+    pairs = np.array([[0], [1], [10], [11]], "f")
+    model = jaxdec.fit(
+        nnx.BatchNorm(1, rngs=nnx.Rngs(0)),
+        lambda model, x: model(x[1::2] - x[::2]).mean(),
+        train=jaxdec.each_node(lambda node: itertools.repeat(pairs + 100 * node)),
+        optimizer=optax.sgd(0.1),
+        **dict(nodes=2, batch_size=8, recalibrate_batches=2, steps=1, verbose=False),
+    ).model
+    np.testing.assert_allclose([model.mean[0], model.var[0]], [1, 0], atol=1e-4)

@@ -1,0 +1,561 @@
+"""Each row of a sweep equals that run of `jaxdec train`, and only missing runs are trained."""
+
+import itertools
+import json
+import os
+import pathlib
+import shlex
+import shutil
+import signal
+import sys
+
+import hypothesis
+import jax
+import numpy as np
+import pytest
+from hypothesis import strategies as st
+from rich.console import Console
+
+from jaxdec.config.settings import resolve
+from jaxdec.errors import ConfigError
+from jaxdec.loop import batched, idle_devices, lockstep
+from jaxdec.studies import rows, sweep_runs
+from jaxdec.tools import sweep as sweeps
+from jaxdec.trainer.trainer import train_and_evaluate
+from jaxdec.workdir.lock import locked
+from tests import ROOT
+from tests.support import runs
+
+pytestmark = pytest.mark.usefixtures("in_folder")
+
+CONFIG = """
+from configs import quickstart
+
+
+def get_config():
+    config = quickstart.get_config()
+    config.nodes, config.steps = 4, 12
+    config.log_every = config.eval_every = 12
+    config.schedule.warmup_steps = 2
+    config.model.hidden = (16,)
+    config.lift = "simulate"
+    return config
+
+
+def sweep(add):
+    for seed in (0, 1):
+        for rate in (1e-3, 1e-2):
+            add(**{"seed": seed, "algorithm.learning_rate": rate})
+    add(**{"topology.name": "ring"})
+"""
+
+
+@pytest.fixture
+def path(tmp_path):
+    (tmp_path / "config.py").write_text(CONFIG)
+    return str(tmp_path / "config.py")
+
+
+# Its data depend on the seed. With `config.leak`, so does the loss.
+TASK = """
+import numpy as np
+
+import jaxdec
+
+
+def get_config():
+    config = jaxdec.default_config()
+    config.update(nodes=4, steps=6, batch_size=8, log_every=3, eval_every=3, leak=0.0)
+    config.algorithm.name, config.algorithm.learning_rate = "dsgd", 0.1
+    config.topology.name = "ring"
+    return config
+
+
+def task(config):
+    rng = np.random.default_rng(config.seed)
+    train, test = np.split(rng.normal(config.seed, size=(48, 2)).astype("f"), [32])
+    shift = config.leak * (config.seed + config.algorithm.learning_rate)
+    loss = lambda w, x: ((w[None] - x - shift) ** 2).mean()
+    return jaxdec.Task(np.zeros(2, "f"), loss, train, test)
+
+
+def sweep(add):
+    for overrides in ADDED:
+        add(**overrides)
+"""
+RATE = "algorithm.learning_rate"
+
+
+@pytest.fixture
+def in_folder(tmp_path, monkeypatch):
+    """Works in an empty folder, and on one device unless a test chooses otherwise."""
+    monkeypatch.chdir(tmp_path)
+    with jax.default_device(jax.devices()[0]):
+        yield
+
+
+@pytest.fixture
+def steps(monkeypatch, single_steps):
+    """Gets the device and the number of runs of each step."""
+    taken, step = [], lockstep.Lockstep.advance
+
+    def watched(group):
+        is_due = step(group)
+        if isinstance(group.stepper, batched.BatchedRuns):
+            taken.append((*group.stepper.state(0).step.devices(), len(group.reporters)))
+        return is_due
+
+    monkeypatch.setattr(lockstep.Lockstep, "advance", watched)
+    return taken
+
+
+def read(added, source=TASK):
+    pathlib.Path("mine.py").write_text(source.replace("ADDED", repr(added)))
+    return sweeps.read("mine.py")
+
+
+def outdated(folder="w"):
+    return [row.get("outdated") for row in rows.read(pathlib.Path(folder)).values()]
+
+
+def assert_same(row, expected, rtol=1e-5):
+    names = [x for x in expected if x.startswith(("eval/", "consensus", "bytes_sent_per_node"))]
+    assert "eval/loss" in names
+    for name in set(names) - {"bytes_sent_per_node_per_step"}:
+        np.testing.assert_allclose(row[name], expected[name], rtol, 1e-6, err_msg=name)
+
+
+def assert_rows_are_those_of_train(added, folder, source=TASK):
+    lines = sweeps.sweep(read(added, source), folder / "sweep")
+    for i, (line, (_, config)) in enumerate(zip(lines, read(added, source), strict=True)):
+        assert_same(line, train_and_evaluate(config, folder / str(i)))
+        curves = runs.records(folder / "sweep" / line["workdir"]), runs.records(folder / str(i))
+        ours, theirs = ([x["train/loss"] for x in each if "train/loss" in x] for each in curves)
+        np.testing.assert_allclose([*ours, line["train/loss"]], [*theirs, theirs[-1]], 1e-5)
+
+
+FIELDS = {
+    "nodes": [2, 8],
+    "steps": [4, 7],
+    "batch_size": [16],
+    "accumulate": [2],
+    "lift": ["simulate", "mesh"],
+    "vmapped": [False],
+    "wire_dtype": ["int8"],
+    "participation": [0.5],
+    "weight_nodes": ["examples"],
+    "topology.name": ["complete", "one_peer_exponential"],
+    "topology.lazy": [True],
+    "topology.drop_probability": [0.3],
+    "algorithm.name": ["allreduce", "decentlam", "accumulated_adamw"],
+    "algorithm.clip_norm": [0.5],
+    "algorithm.weight_decay": [0.1],
+    "schedule.name": ["cosine", "linear"],
+    "schedule.warmup_steps": [2],
+    "local_steps": [2],
+    "eval_examples": [5],
+    "eval_batch": [3],
+    "log_every": [1, 4],
+    "leak": [1.0],
+}
+BATCHED = {"seed": [0, 1, 2, 3], RATE: [0.05, 0.2]}
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:an all-reduce ignores", "ignore:all seeds of")
+@pytest.mark.filterwarnings("ignore:.* never work", "ignore:algorithm.name=.allreduce. trains")
+@hypothesis.seed(0)
+@hypothesis.settings(
+    max_examples=3,
+    deadline=None,
+    database=None,
+    phases=[hypothesis.Phase.generate],
+    suppress_health_check=list(hypothesis.HealthCheck),
+)
+@hypothesis.given(st.randoms(use_true_random=True))  # A few minimal examples would be too alike.
+def test_each_row_of_any_sweep_is_that_of_train(tmp_path_factory, rng):
+    def draw(fields, count):
+        return {name: rng.choice(fields[name]) for name in rng.sample(list(fields), count)}
+
+    shared = draw(FIELDS, 4)
+    added = [shared | draw(BATCHED, 2), shared | draw(BATCHED, 2), shared | draw(FIELDS, 2)]
+    hypothesis.note(repr(added))
+    try:
+        read(added)
+    except ConfigError:
+        hypothesis.reject()
+    assert_rows_are_those_of_train(added, tmp_path_factory.mktemp("drawn"))
+
+
+@pytest.mark.slow
+def test_absent_nodes_send_what_they_send_on_the_mesh_of_train(tmp_path):
+    assert_rows_are_those_of_train(
+        [{"participation": 0.5}, {"topology.drop_probability": 0.3}], tmp_path
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("leak", "together"), [(0.0, 2), (1.0, 1)])
+def test_runs_have_their_own_data_and_are_batched_if_their_loss_is_the_same(
+    leak, together, steps, tmp_path
+):
+    added = [{"leak": leak}, {"leak": leak, "seed": 1, RATE: 0.2}]
+    assert_rows_are_those_of_train(added, tmp_path)
+    assert {count for _, count in steps} == {together}
+
+
+@pytest.mark.slow
+def test_an_algorithm_may_read_its_learning_rate_in_python(tmp_path):
+    source = TASK.replace('= "dsgd"', '= "eager"') + (
+        "def eager(gossip, learning_rate):\n"
+        "    import jax\n"
+        "    with jax.ensure_compile_time_eval():\n"
+        "        return jaxdec.algorithms.dsgd(gossip, float(learning_rate(0)))\n"
+        "jaxdec.algorithms.register('eager', eager)\n"
+    )
+    assert_rows_are_those_of_train([{}, {RATE: 0.2}], tmp_path, source)
+
+
+@pytest.mark.slow
+def test_runs_restore_and_use_their_engine(tmp_path):
+    train_and_evaluate(read([{}])[0][1], "trained")
+    added = [{"restore": "trained", "steps": 8, RATE: rate} for rate in (0.01, 0.02)]
+    assert_rows_are_those_of_train(added, tmp_path)
+    (line,) = sweeps.sweep(read([{"engine": "async"}]), "sweep")
+    assert any("staleness" in name for name in runs.summary(tmp_path / "sweep" / line["workdir"]))
+    with pytest.raises(ConfigError, match="engine='host' needs a process for each node"):
+        sweeps.sweep(read([{"engine": "host"}]), "sweep")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("interruptible")
+def test_four_devices_resume_and_give_the_rows_of_one(steps, monkeypatch):
+    added = [{"seed": seed} for seed in range(5)]
+    expected = sweeps.sweep(read(added), "one")
+    assert steps == [(jax.devices()[0], 5)] * 6
+    steps.clear()
+    count, step = itertools.count(1), lockstep.Lockstep.advance
+
+    def interrupted(*arguments):
+        if next(count) == 4 + 2:
+            os.kill(os.getpid(), signal.SIGINT)
+        return step(*arguments)
+
+    monkeypatch.setattr(lockstep.Lockstep, "advance", interrupted)
+    monkeypatch.setattr(jax, "local_devices", lambda *_, **__: jax.devices()[:4])
+    with jax.default_device(None):
+        with pytest.raises(KeyboardInterrupt, match="saved step 2"):
+            sweeps.sweep(read(added), "four")
+        lines = sweeps.sweep(read(added), "four")
+    assert steps == list(zip(jax.devices(), (2, 1, 1, 1), strict=False)) * 6
+    for pair in zip(lines, expected, strict=True):
+        assert_same(*pair)
+
+
+@pytest.mark.parametrize(
+    ("fields", "remedy"),
+    [
+        ({"nodes": 16}, "lift='mesh'"),
+        ({"nodes": 30, "topology": {"name": "ring"}}, "nodes=32 and lift='mesh'"),
+        ({"nodes": 4, "lift": "simulate"}, "nodes=8 and lift='mesh'"),
+        ({"nodes": 8, "mesh": {"data": 2}}, "nodes=4"),
+        ({"nodes": 8, "mesh": {"data": 3}}, "nodes=8 and mesh.data=1 and mesh.model=1"),
+        ({"nodes": 8}, None),
+        ({"nodes": 16, "engine": "async"}, None),
+    ],
+)
+def test_a_simulated_run_names_the_nodes_that_would_use_all_devices(fields, remedy):
+    [(_, config)] = read([{}])
+    config.update(fields)
+    note = idle_devices.note(resolve(config))
+    assert (note and note.partition("to use them all, set ")[2]) == remedy
+
+
+@pytest.mark.slow
+def test_only_what_is_missing_is_trained(steps):
+    added = [{"seed": 0}, {"seed": 1}]
+    first = sweeps.sweep(read(added), "w")
+    pathlib.Path("w/results.jsonl").write_text(json.dumps(first[0])[:50])
+    shutil.rmtree(pathlib.Path("w", first[1]["workdir"]))
+    steps.clear()
+    for pair in zip(sweeps.sweep(read(added), "w"), first, strict=True):
+        assert_same(*pair)
+    assert [count for _, count in steps] == [1] * 6
+
+
+@pytest.mark.slow
+def test_changed_code_and_data_are_noticed(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    source = TASK.replace("import jaxdec", "import jaxdec, parts").replace("48, 2)", "parts.N, 2)")
+    source = source.replace("train, test)", "train, test, parts.scores)")
+
+    def sweep(size, score, **overrides):
+        text = f"N = {size}\ndef scores(w): return dict(a={score})\n"
+        (tmp_path / "parts.py").write_text(text)
+        try:
+            return sweeps.sweep(read([overrides], source), "w")[0]["eval/a"]
+        finally:
+            del sys.modules["parts"]
+
+    assert sweep(48, 1) == sweep("48  # a comment", 1) == 1
+    with pytest.warns(UserWarning, match="the code of parts has changed since 1 of the runs"):
+        sweep(48, 2)
+    assert outdated() == ["the code of parts has changed"]
+    with pytest.raises(ConfigError, match="holds another experiment; changed: test"):
+        sweep(50, 1)
+    assert outdated() == ["the latest command has not confirmed this run"]
+    assert sweep(50, 2, check_workdir=False) == 1
+    assert outdated() == [None]
+    sweep(50, 2, steps=3)
+    assert outdated() == ["the latest command did not list this run", None]
+
+
+def test_an_old_sweep_opens_and_warns_of_rows_that_may_be_wrong(steps):
+    shutil.copytree(ROOT / "tests/workdirs/sweep_0_3", ".", dirs_exist_ok=True)
+    with pytest.warns(UserWarning, match="may be wrong"):
+        assert "eval/loss" in runs.call("compare", "sweep").stdout
+    with pytest.warns(UserWarning, match="may be wrong") as caught:
+        lines = sweeps.sweep(sweeps.read("mine.py"), "sweep")
+    assert lines == list(rows.read(ROOT / "tests/workdirs/sweep_0_3/sweep").values())
+    assert not steps
+    assert all("from an earlier jaxdec" in reason for reason in outdated("sweep"))
+    reasons = ["2 of the rows", "ignored engine='async'", "ignored restore"]
+    assert all(x in str(y.message) for x, y in zip(reasons, caught, strict=True))
+    with pytest.warns(UserWarning, match="may be wrong"):
+        done = runs.call("compare", "sweep", "--x=seconds", "--link=1Gbit/s")
+    assert [line.split()[-1] for line in done.stdout.splitlines()[2:]] == ["2", "1", "1"]
+    assert "needs the workdir of 'default'" in done.stderr
+
+
+@pytest.mark.slow
+def test_a_sweep_of_version_0_3_keeps_its_run_and_trains_the_missing_one(steps):
+    shutil.copytree(ROOT / "tests/workdirs/sweep_with_runs", ".", dirs_exist_ok=True)
+    [before] = rows.read(pathlib.Path("sweep")).values()
+    kept, added = sweeps.sweep(sweeps.read("mine.py"), "sweep")
+    assert kept == before
+    assert [count for _, count in steps] == [1] * 6
+    assert outdated("sweep") == [None, None]
+    # The second run starts twice as far from its optimum.
+    assert added["eval/loss"] == pytest.approx(4 * kept["eval/loss"])
+
+
+@pytest.mark.slow
+def test_jobs_are_the_same_runs(path, tmp_path):
+    added = sweeps.read(path)[3:]
+    for _, config in added:  # As in several recipes, this reference holds a lambda.
+        config.algorithm.learning_rate = config.get_ref("batch_size").to_float() * 1e-5
+    together = sweeps.sweep(added, tmp_path / "one")
+    apart = sweeps.sweep(added, tmp_path / "two", jobs=2)
+    for ours, theirs in zip(together, apart, strict=True):
+        assert ours["key"] == theirs["key"]
+        np.testing.assert_allclose(ours["eval/loss_nodes"], theirs["eval/loss_nodes"], rtol=1e-5)
+    assert len((tmp_path / "two" / "results.jsonl").read_text().splitlines()) == 2
+
+
+def _die(*_):
+    os.abort()
+
+
+@pytest.mark.slow
+def test_a_job_that_dies_is_named(path, tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(sweep_runs, "_job", _die)
+    assert sweeps.main([f"--config={path}", f"--workdir={tmp_path}", "--jobs=2"]) == 1
+    assert "error: one of --jobs=2 died" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_the_commands_print_tables_with_a_run_that_diverged():
+    read([{"seed": 0}, {"seed": 1}, {RATE: 1e30, "steps": 9}])
+    done = runs.call("sweep", "--config=mine.py", "--workdir=w", "--config.steps=4")
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "learning_rate" in done.stdout
+    assert done.stdout.count("diverged") == 1
+    first, second, wild = rows.read(pathlib.Path("w")).values()
+    assert (first["steps"], wild["overrides"]) == (4, {RATE: 1e30, "steps": 4})
+    assert np.isnan(wild["eval/loss"])
+    _, _, default, diverged, _ = runs.call("compare", "w").stdout.splitlines()
+    mean = (first["eval/loss"] + second["eval/loss"]) / 2
+    assert float(default.split()[1]) == pytest.approx(mean, 0.05)
+    assert diverged.startswith(f"{RATE}=1e+30")
+    assert diverged.endswith("1 of 1 diverged")
+    flags = "--config=mine.py", f"--workdir=w/{first['workdir']}", "--config.steps=4"
+    assert "already finished" in runs.call("train", *flags).stdout
+
+
+def test_flags_are_read_as_train_reads_them(path):
+    given = {"topology": "ring", "model.hidden": "(4, 4)", "vmapped": "true", "wire_dtype": "None"}
+    given |= {"local_steps": "auto", "steps": "32", RATE: "1"}
+    overrides, config = sweeps.read(path, given)[0]
+    assert list(overrides.values()) == [0, 1.0, "ring", (4, 4), True, None, "auto", 32]
+    assert config.model.hidden == (4, 4)
+    for field, text in {"stepss": "1", "seed": "None", "steps.x": "1", "vmapped": "x"}.items():
+        with pytest.raises(ConfigError, match=f"no field {field}|--config.{field}={text}: "):
+            sweeps.read(path, {field: text})
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (("def sweep", "def swept"), "has no sweep"),
+        (("topology.name", "topology.nam"), "sweep adds .*nam"),
+        (('"ring"', '"rnig"'), "did you mean ring"),
+        (("add(**", 'add("small", **'), "takes 0 positional arguments but 1"),
+    ],
+    ids=str,
+)
+def test_bad_sweeps_are_named_before_any_run(change, message, path, tmp_path):
+    (tmp_path / "config.py").write_text(CONFIG.replace(*change))
+    with pytest.raises(ConfigError, match=message):
+        sweeps.read(path)
+
+
+def test_a_config_that_is_not_there(tmp_path, capsys):
+    assert sweeps.main(["--config=none.py", f"--workdir={tmp_path / 'sweep'}"]) == 2
+    assert capsys.readouterr().err == "error: --config=none.py does not exist; check the path\n"
+    assert not (tmp_path / "sweep").exists()
+
+
+def test_a_variant_of_the_config_is_in_its_runs_name(path, tmp_path):
+    text = CONFIG.replace("get_config():", "get_config(width='16'):")
+    text = text.replace("(16,)", "(int(width),)").replace("add(**", 'add("32", **')
+    (tmp_path / "config.py").write_text(text)
+    overrides, config = sweeps.read(path)[0]
+    assert overrides == {"width": "32", "seed": 0, "algorithm.learning_rate": 1e-3}
+    assert config.model.hidden == (32,)
+    (tmp_path / "config.py").write_text(text.replace('"32"', '"wide"'))
+    with pytest.raises(ConfigError, match=r"config.py failed: .*invalid literal.*line"):
+        sweeps.read(path)
+
+
+def test_a_variant_selects_its_runs_which_keep_their_keys():
+    source = TASK.replace("get_config():", "get_config(size='4'):").replace("=6", "=int(size)")
+    every = read([{"seed": 1}], source + "    add('5'), add('7')\n")
+    selected = sweeps.read("mine.py:7")
+    assert [(config.steps, config.seed) for _, config in selected] == [(7, 1), (7, 0)]
+    assert sweeps.key(selected[1][1]) == sweeps.key(every[2][1])
+    with pytest.raises(ConfigError, match=r":vgg selects no run .* :resnet20, :vgg16"):
+        sweeps.read("cifar10:vgg")
+
+
+@pytest.mark.parametrize(
+    "name", ["SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE", "JAXDEC_PROCESSES"]
+)
+def test_the_processes_of_a_job_cannot_share_a_sweep(name, tmp_path, monkeypatch):
+    added = read([{}])
+    monkeypatch.setenv(name, "2")
+    with locked(tmp_path / "w"):
+        done = runs.call("sweep", "--config=mine.py", "--workdir=w")
+        assert (done.returncode, "is in use" in done.stderr) == (2, True)
+        with pytest.raises(ConfigError, match="is in use"):
+            sweeps.sweep(added, "w")
+    assert os.listdir("w") == ["lock"]
+
+
+@pytest.mark.slow
+def test_each_task_of_a_job_can_have_its_own_sweep(tmp_path, monkeypatch):
+    (alone,) = sweeps.sweep(read([{}]), "alone")
+    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
+    monkeypatch.setenv("SLURM_PROCID", "1")
+    with locked(tmp_path / "0"), pytest.warns(RuntimeWarning, match="TRAINS ALONE"):
+        assert runs.call("sweep", "--config=mine.py", "--workdir=1").returncode == 0
+    assert [x["eval/loss"] for x in rows.read(tmp_path / "1").values()] == [alone["eval/loss"]]
+
+
+PRINT = "sweep", "--config=mine.py", "--workdir=w", "--print=slurm"
+
+
+def jobs(*flags):
+    """Returns the job file of each printed command."""
+    done = runs.call(*PRINT, *flags)
+    assert done.returncode == 0, done.stderr
+    commands = map(shlex.split, done.stdout.splitlines())
+    return [runs.call(*words[1 : words.index("|")]).stdout for words in commands]
+
+
+def run_job(text):
+    [line] = (line for line in text.splitlines() if line.startswith("set -- "))
+    return runs.call(*shlex.split(line)[2:-1])
+
+
+@pytest.mark.slow
+def test_jobs_are_printed_until_their_runs_have_finished_or_diverged():
+    source = TASK.replace("leak=0.0", "leak=0.0, note='', sizes=(1,)") + "print('no command')\n"
+    odd = {"note": "it's $x; y", "sizes": [2, 3], "wire_dtype": None, "topology.lazy": True}
+    added = read([odd, odd, {RATE: 1e30}, {"local_steps": "auto", "steps": 32}], source)
+    first, wild, last = jobs()
+    assert [run_job(job).returncode for job in (first, wild)] == [0, 1]
+    assert jobs() == [last]
+    assert run_job(last).returncode == 0
+    assert jobs() == []
+    gathered = list(rows.read(pathlib.Path("w")).values())
+    assert ["diverged" in row for row in gathered] == [False, True, False]
+    assert_same(gathered[0], sweeps.sweep(added[:1], "here")[0])
+    assert sweeps.sweep(added[:1], "w") == gathered[:1]
+
+    shutil.rmtree(pathlib.Path("w", gathered[0]["workdir"]))
+    assert jobs() == [first]
+    run_job(first.replace("--workdir=w/", "--config.seed=1 --workdir=w/"))
+    assert "holds another run, with seed: 1 vs. 0" in runs.call(*PRINT).stderr
+
+
+@pytest.mark.filterwarnings("ignore:a node of .* spans hosts")
+def test_each_job_has_the_size_and_the_launcher_of_its_run():
+    added = [{"mesh.model": 16, "batch_size": 64, "lift": "mesh"}, {"engine": "host"}]
+    pathlib.Path("mine.py").write_text(TASK.replace("ADDED", repr(added)))
+    large, mpi = jobs("--devices=2")
+    assert ("--nodes=32\n" in large, "mpirun" in large) == (True, False)
+    assert ("--nodes=2\n" in mpi, "mpirun" in mpi) == (True, True)
+
+
+@pytest.mark.parametrize("engine", ["spmd", "host", "async"])
+def test_a_node_of_a_job_may_have_more_devices_than_the_login_host(engine):
+    added = [{"engine": engine, "mesh.data": 16, "batch_size": 64}]
+    pathlib.Path("mine.py").write_text(TASK.replace("ADDED", repr(added)))
+    [job] = jobs("--devices=16")
+    assert "--nodes=4\n" in job
+
+
+@pytest.mark.parametrize(
+    ("line", "flag", "message"),
+    [
+        ("add(1)", "--devices=1", "arguments (1,), which --config cannot pass"),
+        ("add(sizes=[2])", "--devices=1", "sizes=[2], which no flag can pass"),
+        ("add(steps=0)", "--devices=1", "steps=0 must be at least 1"),
+        ("", "--devices=3", "do not fit config.nodes=4"),
+        ("", "--processes=0", "must be at least 1"),
+    ],
+)
+def test_no_job_is_printed_if_one_cannot_run(line, flag, message):
+    source = TASK.replace("get_config()", "get_config(x=0)").replace("leak=", "sizes=[1], leak=")
+    pathlib.Path("mine.py").write_text(source.replace("ADDED", "[{}]") + f"    {line}\n")
+    done = runs.call(*PRINT, flag)
+    assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1)
+    assert message in done.stderr
+
+
+def test_a_table_with_many_overrides_is_complete_in_80_columns(capsys):
+    overrides = dict.fromkeys("abcdefgh", "decentralized_adamw")
+    lines = [{"overrides": overrides, "eval/loss": 1.234, "eval/bleu": 27.71}, {"overrides": {}}]
+    Console(width=80).print(sweeps.table(lines))
+    assert {"h=decentralized_adamw", "27.71", "unfinished"} <= set(capsys.readouterr().out.split())
+
+
+@pytest.mark.slow
+def test_a_sweep_of_version_0_8_keeps_its_runs_after_harmless_changes(steps):
+    """Its runs differ only in log_every, and the second is unfinished."""
+    shutil.copytree(ROOT / "tests/workdirs/sweep_0_8", ".", dirs_exist_ok=True)
+    before = list(rows.read(pathlib.Path("sweep")).values())
+    for given in ({"checkpoint_every": "5"}, {"eval_batch": "2", "keep_every": "6"}, {}):
+        lines = sweeps.sweep(sweeps.read("mine.py", given)[::-1], "sweep")[::-1]
+        for line, old in zip(lines, before, strict=True):
+            assert line["workdir"] == old["workdir"]
+            assert_same(line, old)
+        assert outdated("sweep") == [None, None]
+    assert len(steps) == 3
+    for flag, count in {"eval_every=2": 0, "accumulate=2": 2, "eval_examples=2": 2}.items():
+        assert len(jobs("--workdir=sweep", f"--config.{flag}")) == count
+    source = pathlib.Path("mine.py").read_text()
+    pathlib.Path("mine.py").write_text(source.replace("log_every=2", "log_every=1"))
+    [job] = jobs("--workdir=sweep")
+    assert "--config.log_every=1" in job
