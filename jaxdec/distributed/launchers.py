@@ -65,9 +65,9 @@ def find(given: Job, environment: Mapping[str, str]) -> Job | None:
     """Returns the job that this process belongs to, or None if it runs alone.
 
     Fields of `given` that are None are read from the environment variables of Open MPI 5, Hydra,
-    PALS, Slurm or a Kubernetes Indexed Job, and the coordinator from JAX_COORDINATOR_ADDRESS. An
-    Indexed Job has no variable for its size, so without --processes or JAXDEC_PROCESSES each pod
-    runs alone. So do the processes of Hydra and PALS without a coordinator; see `separate_copies`.
+    PALS, Slurm or a Kubernetes Indexed Job, and the coordinator from JAX_COORDINATOR_ADDRESS. The
+    result is also None for an Indexed Job without a size, and for Hydra and PALS without a
+    coordinator. `check_alone` refuses those.
 
     Raises:
       HostsError: The flags and variables are incomplete or inconsistent.
@@ -137,24 +137,29 @@ def several_processes(environment: Mapping[str, str]) -> str | None:
     for name in (PROCESSES, SIZE, PMI_SIZE if _pmi(environment) else SLURM_TASKS):
         if name in environment:
             return None if environment[name] == "1" else f"{name}={environment[name]}"
-    indices = [PALS_RANK] * bool(_pmi(environment)) + [POD_INDEX]
-    return next((f"{name}={environment[name]}" for name in indices if name in environment), None)
+    if _pmi(environment):
+        return f"{PALS_RANK}={environment[PALS_RANK]}"
+    if POD_INDEX in environment and not platforms.is_single_tpu_host(environment):
+        return f"{POD_INDEX}={environment[POD_INDEX]}"
+    return None
 
 
-def separate_copies(given: Job, environment: Mapping[str, str], engine: str) -> str | None:
-    """Returns a warning if Hydra or PALS has started this process, and it will train alone."""
-    job, row = _pmi(environment), engine_table.row(engine)
-    if job is None or row.uses_hub or given.processes == 1 or find(given, environment):
-        return None
+def check_alone(environment: Mapping[str, str], remedy: str) -> None:
+    """Raises `HostsError` if this process, which is not connected, is one of several in a job."""
+    if variable := several_processes(environment):
+        raise HostsError(
+            f"{variable}, but this process is not connected to the others of its job, so each "
+            f"would train alone; {remedy}, or for independent runs set {PROCESSES}=1"
+        )
+
+
+def how_to_connect(environment: Mapping[str, str], engine: str) -> str:
+    """Says what Hydra, PALS or an Indexed Job needs, if `find` has found no job there."""
+    if engine_table.row(engine).uses_mpi:
+        return f"start engine={engine!r} with the mpirun of Open MPI"
     remedy = f"set {COORDINATOR}=HOST:PORT of the first host"
-    if row.uses_mpi:
-        remedy = f"start engine={engine!r} with the mpirun of Open MPI"
-    elif job.processes is None:
-        remedy += f", and {PROCESSES} to the number of processes"
-    return (
-        f"EACH PROCESS OF THIS JOB RUNS ALONE ({several_processes(environment)}). To connect "
-        f"them, {remedy}. If they are meant to be independent, set {PROCESSES}=1."
-    )
+    has_size = PMI_SIZE in environment
+    return remedy if has_size else f"{remedy} and {PROCESSES} to the number of processes"
 
 
 def lacks_coordinator(environment: Mapping[str, str]) -> bool:
@@ -163,18 +168,6 @@ def lacks_coordinator(environment: Mapping[str, str]) -> bool:
     if job is None or job.processes == 1:
         return False
     return not (job.coordinator or environment.get(COORDINATOR))
-
-
-def check_kubernetes(environment: Mapping[str, str]) -> None:
-    """Raises `HostsError` in a pod of a Kubernetes Indexed Job with no process count set."""
-    if platforms.is_single_tpu_host(environment):
-        return
-    if POD_INDEX in environment and PROCESSES not in environment:
-        raise HostsError(
-            f"in this Kubernetes pod ({POD_INDEX}={environment[POD_INDEX]}), the process count "
-            f"must be set, but {PROCESSES} is not; set it to the number of pods, as "
-            "jaxdec launch --print=jobset does"
-        )
 
 
 def loopback(coordinator: str) -> str:

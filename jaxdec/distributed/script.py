@@ -89,9 +89,8 @@ def initialize(
 
     Call it at the top of a script, before creating a model or any other JAX array. It detects
     `srun`, `mpirun`, `jaxdec launch`, Kubernetes JobSets and Cloud TPU pods. Under MPICH, Intel MPI
-    and PALS it needs a coordinator, and warns without one. It does nothing if the script runs as a
-    single process. If the processes are already connected, it only checks that the connection
-    supports `engine`.
+    and PALS it needs a coordinator. It does nothing if the script runs as a single process. If the
+    processes are already connected, it only checks that the connection supports `engine`.
 
     Once the processes are connected, an uncaught jaxdec error ends the script with a one-line
     message. The exit code is the one that `jaxdec train` uses for that error. A cluster scheduler
@@ -135,9 +134,6 @@ def initialize(
     connection.world = connection.stack.enter_context(
         startup.connect(connection.engine, given, connect_timeout, IDLE_WATCHDOG_SECONDS)
     )
-    is_alone = connection.world is None and not jax.distributed.is_initialized()
-    if processes is None and is_alone and not engine_table.row(connection.engine).uses_hub:
-        launchers.check_kubernetes(os.environ)
     _connection = connection
     # A spawned data loader imports the script again, and must not join the job.
     os.environ[launchers.PROCESSES] = "1"
@@ -158,6 +154,7 @@ def training(engine: str, watchdog_seconds: float) -> Iterator[World | None]:
 
     Raises:
       ConfigError: The processes are not connected in the way that `engine` needs.
+      HostsError: They are not connected at all.
     """
     _check_engine(engine)
     if (world := _world()) is not None:
@@ -214,18 +211,8 @@ def _check_engine(engine: str) -> None:
 
 
 def _check_unconnected(engine: str) -> None:
-    """Raises or warns if a job has several processes but did not call `jaxdec.initialize`.
-
-    If JAX sees several hosts, as on a TPU pod, this raises `HostsError`. If JAX sees one process
-    but the launcher's environment variables indicate several, this warns that each process will
-    train alone. Both messages show how to call `jaxdec.initialize` for `engine`.
-    """
+    """Raises `HostsError` if a job has several processes but did not call `jaxdec.initialize`."""
     remedy = f"call {_line(engine)} at the top of the script"
     if jax.process_count() > 1:
         raise HostsError(f"the {jax.process_count()} hosts of this pod are not connected; {remedy}")
-    if (variable := launchers.several_processes(os.environ)) is not None:
-        errors.warn(
-            f"EACH PROCESS OF THIS JOB TRAINS ALONE ({variable}). To train one run together, "
-            f"{remedy}. If the runs are meant to be independent, set {launchers.PROCESSES}=1.",
-            RuntimeWarning,
-        )
+    launchers.check_alone(os.environ, remedy)

@@ -11,7 +11,7 @@ import jax
 from jaxdec.distributed import autotuning, engine_table, hosts, launchers, world
 from jaxdec.distributed.gpus import claim_among_equals
 from jaxdec.distributed.launchers import Job
-from jaxdec.errors import HostsError, PeerTimeoutError, TrainingInterruptedError, print_warning
+from jaxdec.errors import HostsError, PeerTimeoutError, TrainingInterruptedError
 from jaxdec.xla import platforms, streams
 
 
@@ -42,8 +42,6 @@ def connect(
       HostsError: The processes could not be connected.
     """
     given = launchers.with_variables(given, os.environ)
-    if warning := launchers.separate_copies(given, os.environ, engine):
-        print_warning(warning)
     joined: contextlib.AbstractContextManager[world.World | None] = contextlib.nullcontext()
     if given.processes != 1:
         if engine_table.row(engine).uses_hub:
@@ -55,6 +53,9 @@ def connect(
         else:
             joined = join_with_jax(given, timeout, watchdog_seconds, gpus)
     with joined as found:
+        is_alone = found is None and not jax.distributed.is_initialized()
+        if is_alone and given.processes != 1 and not engine_table.row(engine).uses_hub:
+            launchers.check_alone(os.environ, launchers.how_to_connect(os.environ, engine))
         yield found
 
 

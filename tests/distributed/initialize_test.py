@@ -10,7 +10,7 @@ import pytest
 from jaxlib import xla_client
 
 import jaxdec
-from jaxdec.distributed import gpus, launchers, script, startup
+from jaxdec.distributed import gpus, script, startup
 from jaxdec.distributed.launchers import Job
 from jaxdec.errors import ConfigError, HostsError, PeerTimeoutError
 from jaxdec.xla import platforms
@@ -27,28 +27,16 @@ def test_initialize_changes_nothing_in_a_single_process():
         jaxdec.initialize(engine="asnyc")
 
 
-@pytest.mark.slow
-def test_fit_without_initialize_warns_and_trains_alone(monkeypatch):
-    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
-    with pytest.warns(RuntimeWarning, match=r"TRAINS ALONE.*jaxdec.initialize\(\)") as caught:
-        assert jaxdec.fit(**placements.arguments()).summary["processes"] == 1
-    assert caught[0].filename == __file__
-
-
-@pytest.mark.parametrize("variable", ["OMPI_COMM_WORLD_SIZE", "JOB_COMPLETION_INDEX"])
-def test_the_warning_names_the_engine_and_can_be_turned_off(variable, monkeypatch):
+@pytest.mark.parametrize(
+    "variable", ["SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE", "JOB_COMPLETION_INDEX"]
+)
+def test_fit_without_initialize_is_refused_unless_runs_are_independent(variable, monkeypatch):
     monkeypatch.setenv(variable, "2")
-    expected = rf"{variable}=2.*initialize\(engine='async'\)"
-    with pytest.warns(RuntimeWarning, match=expected), script.training("async", 60):
-        pass
+    with pytest.raises(HostsError, match=rf"{variable}=2.*initialize\(engine='async'\)"):
+        jaxdec.fit(**placements.arguments() | {"engine": "async"})
     monkeypatch.setenv("JAXDEC_PROCESSES", "1")
-    with script.training("async", 60) as world:  # A warning would be an error here.
+    with script.training("async", 60) as world:
         assert world is None
-
-
-def test_a_pod_that_lacks_the_size_of_its_job_is_told():
-    with pytest.raises(HostsError, match="JAXDEC_PROCESSES is not; set it to the number of pods"):
-        launchers.check_kubernetes({"JOB_COMPLETION_INDEX": "1"})
 
 
 @pytest.fixture
@@ -102,7 +90,6 @@ def test_only_a_tpu_pod_connects(variables, connects, detect, monkeypatch, tmp_p
     (tmp_path / "two_hosts").write_text("a:8471,b:8471\n")
     with mock.patch.dict(os.environ, [each.split("=") for each in variables.split()], clear=True):
         _connect()
-        launchers.check_kubernetes(os.environ)
     assert detect.called == connects
 
 

@@ -128,30 +128,33 @@ def test_other_mpi_launchers_connect_with_a_coordinator(variables):
     for stated, environment in ((Job(), variables | ADDRESS), (Job("a:1"), variables)):
         stated = launchers.with_variables(stated, environment)
         assert find(stated, environment) == Job("a:1", 8, 5)
-        assert launchers.separate_copies(stated, environment, "spmd") is None
 
 
 @pytest.mark.parametrize(
     ("variables", "engine", "words"),
     [
-        (HYDRA, "spmd", "PMI_SIZE=8.* set JAX_COORDINATOR_ADDRESS=HOST:PORT of the first host. "),
+        (
+            HYDRA,
+            "spmd",
+            "PMI_SIZE=8.* set JAX_COORDINATOR_ADDRESS=HOST:PORT of the first host, or ",
+        ),
         (HYDRA | SLURM, "spmd", "PMI_SIZE=8"),
         (PALS, "spmd", "PALS_RANKID=5.* JAXDEC_PROCESSES to the number"),
         (PALS | ADDRESS, "spmd", "JAXDEC_PROCESSES to the number"),
+        ({"JOB_COMPLETION_INDEX": "1"}, "spmd", "INDEX=1.* JAXDEC_PROCESSES to the number"),
         (HYDRA, "async", "mpirun of Open MPI"),
     ],
 )
-def test_otherwise_they_say_what_to_set(variables, engine, words, monkeypatch, capsys):
+def test_otherwise_they_stop_and_say_what_to_set(variables, engine, words, monkeypatch):
     monkeypatch.setattr(os, "environ", variables)
     assert launchers.is_launched(variables)
-    with startup.connect(engine, Job(), 1, 1) as world:
+    with pytest.raises(HostsError, match=words), startup.connect(engine, Job(), 1, 1):
+        pass
+    with startup.connect(engine, Job(processes=1), 1, 1) as world:
         assert world is None
-    assert re.match(f"warning: EACH PROCESS .*{words}", capsys.readouterr().err)
-    assert launchers.separate_copies(Job(processes=1), variables, engine) is None
 
 
 def test_the_pmi_variables_of_srun_or_of_one_process_change_nothing():
     assert find(Job(), SLURM | {"PMI_SIZE": "4", "PMI_RANK": "0"}) == find(Job(), SLURM)
     alone = {"PMI_SIZE": "1", "PMI_RANK": "0", "PALS_RANKID": "0"}
-    assert launchers.separate_copies(Job(), alone, "spmd") is None
     assert launchers.several_processes(alone) is None

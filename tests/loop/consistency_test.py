@@ -5,7 +5,6 @@ import os
 import subprocess
 import sys
 import threading
-import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 import jax
@@ -153,21 +152,22 @@ class Threaded(Processes):
         ({"tx": optax.sgd(0.2)}, "optimizer"),
     ],
 )
-def test_all_are_warned_of_another_loss_or_optimizer(other, named):
-    """The nodes' private data differs, and must neither cause a warning nor be sent."""
+def test_all_refuse_another_loss_or_optimizer(other, named):
+    """The nodes' private data differs, and must neither be refused nor be sent."""
     sent, barrier = [], threading.Barrier(2, timeout=runs.HANGS)
 
-    def process(rank):
+    def process(rank, **fields):
         private = jaxdec.each_node(lambda _: {"x": np.full(8, 7654321.0 * rank, np.float32)})
-        fields = {"train": private, "tx": optax.sgd(0.1)} | (other if rank else {})
+        fields |= {"train": private, "tx": optax.sgd(0.1)} | (other if rank else {})
         return _say(Threaded(rank, sent, barrier), **fields)
 
-    with warnings.catch_warnings(record=True) as caught, ThreadPoolExecutor(2) as pool:
-        warnings.simplefilter("always")
-        list(pool.map(process, range(2)))
-    expected = f"SAME THING: the {named} of process 1 differs from that of process 0."
-    assert [expected in str(each.message) for each in caught] == [True, True] * bool(named)
-    assert len(sent) == (4 if other else 2)  # Equal code is not run.
+    with ThreadPoolExecutor(2) as pool:
+        for each in [pool.submit(process, rank) for rank in range(2)]:
+            error = each.exception()
+            assert f"process 1 differ in the {named};" in str(error) if named else error is None
+        assert len(sent) == (4 if other else 2)  # Equal code is not run.
+        if named:
+            list(pool.map(lambda rank: process(rank, check_workdir=False), range(2)))
     assert "7654321" not in "".join(sent)
 
 

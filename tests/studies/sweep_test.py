@@ -438,17 +438,11 @@ def test_a_variant_selects_its_runs_which_keep_their_keys():
         sweeps.read("cifar10:vgg")
 
 
-@pytest.mark.parametrize(
-    "name", ["SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE", "JAXDEC_PROCESSES"]
-)
-def test_the_processes_of_a_job_cannot_share_a_sweep(name, tmp_path, monkeypatch):
-    added = read([{}])
-    monkeypatch.setenv(name, "2")
+def test_two_processes_cannot_share_a_sweep(tmp_path):
+    read([{}])
     with locked(tmp_path / "w"):
         done = runs.call("sweep", "--config=mine.py", "--workdir=w")
         assert (done.returncode, "is in use" in done.stderr) == (2, True)
-        with pytest.raises(ConfigError, match="is in use"):
-            sweeps.sweep(added, "w")
     assert os.listdir("w") == ["lock"]
 
 
@@ -457,7 +451,10 @@ def test_each_task_of_a_job_can_have_its_own_sweep(tmp_path, monkeypatch):
     (alone,) = sweeps.sweep(read([{}]), "alone")
     monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
     monkeypatch.setenv("SLURM_PROCID", "1")
-    with locked(tmp_path / "0"), pytest.warns(RuntimeWarning, match="TRAINS ALONE"):
+    done = runs.call("sweep", "--config=mine.py", "--workdir=1")
+    assert (done.returncode, "JAXDEC_PROCESSES=1" in done.stderr) == (2, True)
+    monkeypatch.setenv("JAXDEC_PROCESSES", "1")
+    with locked(tmp_path / "0"):
         assert runs.call("sweep", "--config=mine.py", "--workdir=1").returncode == 0
     assert [x["eval/loss"] for x in rows.read(tmp_path / "1").values()] == [alone["eval/loss"]]
 

@@ -24,7 +24,7 @@ from jaxdec.config.saved_fields import dotted
 from jaxdec.data import sources
 from jaxdec.data.dataset import ArrayExamples, EvenlySpaced
 from jaxdec.distributed import job_file
-from jaxdec.errors import ConfigError, first_few, warn
+from jaxdec.errors import ConfigError, first_few
 from jaxdec.loop.identity import probes
 from jaxdec.migration import runs as migration
 from jaxdec.run.processes import JAX_PROCESSES, Processes
@@ -47,7 +47,7 @@ SHOWN = 4  # An error lists at most this many differences.
 def built(config: ConfigDict, make: Callable[[], Run], processes: Processes = JAX_PROCESSES) -> Run:
     """Builds a run and checks that it is the same on all processes.
 
-    A loss or optimizer that differs only gives a warning, because the difference may be intended.
+    With `check_workdir=False`, the user's loss and optimizer are not compared.
 
     Args:
       config: The run's config.
@@ -69,7 +69,8 @@ def built(config: ConfigDict, make: Callable[[], Run], processes: Processes = JA
             )
         run = make()
         report["built"] = _describe_run(run)
-        if run.settings.model_name is None:  # The config does not describe the user's task.
+        # The config does not describe the user's task.
+        if run.settings.model_name is None and run.settings.check_workdir:
             report["programs"] = probes.program_digests(run.program)
     except ConfigError as error:
         report["error"] = str(error)
@@ -88,19 +89,12 @@ def built(config: ConfigDict, make: Callable[[], Run], processes: Processes = JA
         batch = run.program.abstract_batch(), probes.synthetic_batch(run.program)
         taken = probes.take(run.program, *batch, shards, skip=report["programs"].keys() - suspects)
         outputs = processes.gather(json.dumps([taken, probes.hardware(run.program)]))
-        found = processes.on_first(lambda: _unlike(list(map(json.loads, outputs))), ConfigError)
-        if found:
-            warn(
-                f"THE PROCESSES OF THIS RUN DO NOT TRAIN THE SAME THING: {'; '.join(found)}. Their "
-                "models are averaged anyway. Unless you intend this, stop the run, and start the "
-                "same version of your code on every host.",
-                RuntimeWarning,
-            )
+        processes.on_first(lambda: _compare_probes(list(map(json.loads, outputs))), ConfigError)
     return run
 
 
-def _unlike(everyone: Sequence[Any]) -> list[str]:
-    """Lists the programs whose outputs differ, given the probes and hardware of each process."""
+def _compare_probes(everyone: Sequence[Any]) -> None:
+    """Raises `ConfigError` if outputs differ, given the probes and hardware of each process."""
     ours, hardware = everyone[0]
     others: dict[str, list[int]] = {name: [] for name in ours}
     for process, (theirs, their_hardware) in enumerate(everyone[1:], 1):
@@ -108,11 +102,14 @@ def _unlike(everyone: Sequence[Any]) -> list[str]:
             # The code differs, and only finite outputs can show that the results do not.
             if found.change or not all(found.finite):
                 others[name].append(process)
-    return [
-        f"the {name} of process {first_few(each, SHOWN)} differs from that of process 0"
-        for name, each in others.items()
-        if each
-    ]
+    if blamed := sorted(set().union(*others.values())):
+        job_file.tell(blamed=blamed)
+        names = " and the ".join(name for name, each in others.items() if each)
+        raise ConfigError(
+            f"process 0 and process {first_few(blamed, SHOWN)} differ in the {names}; start the "
+            "same version of your code on every host, or if you intend this, set "
+            "config.check_workdir=False"
+        )
 
 
 def config_for_workdir(
