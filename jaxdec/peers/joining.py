@@ -105,12 +105,13 @@ class Joiner:
         """Returns where the peer continues, or None if the run has ended.
 
         Raises:
-          ConfigError: A restored state would replace the training of another run.
+          ConfigError: The state is restored, but the run has begun with another.
         """
         self.needs_from = 0
         while True:
             record, others, donors = self.poll()
             if record is not None and record.result is not None:
+                self._check_origin(own, record)
                 return None
             if joined := self._attempt(own, record, others, donors):
                 self._lonely_polls = 0
@@ -146,6 +147,7 @@ class Joiner:
             self._learner.settle_all()
             self._observer.journal("matched", round=record.round)
             return Joined(record.generation, 0, own.step, is_fresh=record.round > 1)
+        self._check_origin(own, record)
         self._peer.random.shuffle(donors)
         donor = min(
             donors, key=lambda x: (x.peer in record.outliers, self._failures[x.peer], not x.address)
@@ -167,7 +169,7 @@ class Joiner:
             return None
         if self._peer.record is None or self._peer.record.generation != record.generation:
             return None
-        self._replace(own, record, arrays)
+        self._replace(arrays)
         self._observer.journal("joined", donor=donor.peer, number=order.number)
         self._observer.note(f"joined at step {donor.step}, with the state of {donor.name}")
         is_fresh = not self._plan.copies_inner
@@ -200,15 +202,19 @@ class Joiner:
         )
         return [x for x, label in zip(arrays, labels, strict=True) if label != "inner"]
 
-    def _replace(self, own: Own, record: Record, arrays: Arrays) -> None:
+    def _replace(self, arrays: Arrays) -> None:
         if len(arrays) == len(self._learner.state_parts()):
             self._learner.load_state(arrays)
         else:
             self._learner.load_outer_state(arrays)
+
+    def _check_origin(self, own: Own, record: Record) -> None:
+        """Refuses a restored model that would be dropped, or would replace the run's."""
         if own.is_restored and own.origin != record.origin:
-            self._messenger.warn(
-                f"the model from restore= is not used, because the run {self._peer.options.run!r} "
-                f"has begun with another; to train it further, set {options.RUN} to a new name"
+            raise ConfigError(
+                f"the run {self._peer.options.run!r} on the hub has begun with another model than "
+                f"that of restore=; set {options.RUN} to a new name, or remove restore= to join "
+                "that run"
             )
 
     def _revive(
@@ -216,7 +222,8 @@ class Joiner:
     ) -> Joined | None:
         step = own.step
         arrays: Arrays = ()
-        name = self._peer.options.run
+        if record and (record.round or stored):
+            self._check_origin(own, record)
         if stored is not None:
             try:
                 step = stored.step
@@ -228,12 +235,6 @@ class Joiner:
                         f"the hub's checkpoint of step {stored.step} is unusable, because {error}"
                     )
                 return None
-        elif own.is_restored and record and record.round and record.origin != own.origin:
-            raise ConfigError(
-                f"restore= would replace the run {name!r} on the hub, which is at step "
-                f"{record.step} with another model; set {options.RUN} to a new name, or remove "
-                "restore= to join that run"
-            )
         after = record.generation if record else None
         block = self._plan.first_block(step)
         digest = None if stored else own.digest
@@ -244,7 +245,7 @@ class Joiner:
         if stored is None:
             self._learner.settle_all()
         else:
-            self._replace(own, new, arrays)
+            self._replace(arrays)
         self._observer.journal("revived", checkpoint=stored and stored.step)
         if record is not None:
             whose = "this peer's own state" if stored is None else "the hub's checkpoint"

@@ -42,6 +42,7 @@ class Peer:
       id: The peer's unique name in the run.
       node: The peer's index, which no other live peer has unless the options say so.
       run_id: Tells the run from earlier ones of the same name.
+      is_late: Whether the run had already ended when the peer connected.
       own_hub: The invitation file of the hub that this peer has started, if it had none to join.
       record: The run's latest record, or None if the hub has none.
       round_trip: The seconds that the hub has lately taken to answer.
@@ -77,6 +78,7 @@ class Peer:
             raise
         self.id: str = lease.peer
         self.node: int = lease.node
+        self.is_late = self.record is not None and self.record.result is not None
         return self
 
     def __exit__(self, *raised: object) -> None:

@@ -188,7 +188,7 @@ class Rounds:
         if self.has_joined:
             self._close_account()
         else:
-            self._warn_of_end(record.result.step)
+            self._note_end(record.result.step)
         self._follow_history(record)
         path, specs = self._messenger.write(Header(record.round), self._learner.model())
         try:
@@ -247,19 +247,15 @@ class Rounds:
             return False
         return record.generation == self.generation and record.round >= self._round.number
 
-    def _warn_of_end(self, step: int) -> None:
+    def _note_end(self, step: int) -> None:
         name = repr(self._peer.options.run)
-        remedy = f"set {options.RUN} to a new name"
         if self.step > step + 2 * self._plan.local_steps:
             raise ConfigError(
                 f"the run {name} on the hub has ended at step {step}, but this peer has a state of "
-                f"step {self.step}; to train that further, {remedy}, and use a new workdir with "
-                "restore= set to the old one"
+                f"step {self.step}; to train that further, set {options.RUN} to a new name, and "
+                "use a new workdir with restore= set to the old one"
             )
-        self._messenger.warn(
-            f"the run {name} on this hub has already ended, so this peer trains nothing and "
-            f"returns that run's model; to start another run, {remedy}"
-        )
+        self._observer.note(f"the run {name} has already ended, so this peer only gets its model")
 
     def _briefly(self, call: Future[T], seconds: float) -> T | None:
         """Returns the result of a call, or None once nothing has been sent for `seconds`."""

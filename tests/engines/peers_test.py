@@ -645,6 +645,17 @@ def test_weights_by_examples_need_a_dataset_with_a_size(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:the model.s dtype")
+def test_float16_is_refused_unless_the_user_scales_the_loss(hub, monkeypatch):
+    monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
+    options = dict(train=np.ones(128, np.float32), engine="peers", local_steps=2, nodes=2, steps=4)
+    task = np.zeros((), np.float16), lambda w, x: (w * x).mean()
+    with pytest.raises(ConfigError, match="float16, but peers do not scale the loss"):
+        jaxdec.fit(*task, **options | {"steps": 6})  # It must not define the run on the hub.
+    assert jaxdec.fit(*task, **options, scale_float16_loss=False).model < 0
+
+
+@pytest.mark.slow
 def test_runs_are_told_apart(hub, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
 
@@ -657,9 +668,13 @@ def test_runs_are_told_apart(hub, tmp_path, monkeypatch, capsys):
     _, said = fit("first", "a", train=parts, log_every=6)
     assert "no peer trains on part 1 of each_node" in said
     assert "has ended without training on part 1" in said
-    summary, said = fit("first", "b")
-    assert summary["local_steps_taken"] == 0
-    assert "warning: the run 'first' on this hub has already ended" in said
+    with pytest.raises(ConfigError, match="'first' on the hub has already ended; to train another"):
+        fit("first", "b")
+    assert not (tmp_path / "b/run.json").exists()
+    assert fit("first", "b", check_workdir=False)[0]["local_steps_taken"] == 0
+    for name in ("summary.json", "checkpoints"):  # As if this peer had died early in the run.
+        (tmp_path / "a" / name).rename(tmp_path / name)
+    assert fit("first", "a", train=parts, log_every=6)[0]["local_steps_taken"] == 0
     assert fit("", "b")[0]["steps"] == 24
     with pytest.raises(ConfigError, match=r"JAXDEC_RUN='second', but the workdir .* 'first'"):
         fit("second", "b")

@@ -288,16 +288,16 @@ async def test_a_deleted_run_frees_its_name_and_no_workdir_brings_it_back():
         assert step_of(new) < 20
 
 
-@pytest.mark.parametrize(("step", "outcome"), [(100, "restore= would replace"), (4, "is not used")])
+@pytest.mark.parametrize("step", [100, 4])
 @simulated
-async def test_a_restored_state_neither_replaces_a_run_nor_vanishes_in_silence(step, outcome):
+async def test_a_restored_state_neither_replaces_a_run_nor_is_dropped(step):
     async with World(steps=ENDLESS) as world:
         await started(world, 1, step=20)
         other = world.add()
         (model := Model(other)).x[:2], model.ages[:] = 1, step
         other.saved, other.is_restored = (step, model.state()), True
         other.start()
-        await world.until(lambda: said(other, outcome) or outcome in str(other.outcome), 30)
+        await world.until(lambda: "another model than that of restore=" in str(other.outcome), 30)
 
 
 @simulated

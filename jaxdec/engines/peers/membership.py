@@ -55,6 +55,12 @@ def protocol(folder: storage.Path | None) -> int:
     return UNRECORDED_PROTOCOL if known is None else known.protocol
 
 
+def has_taken_part(folder: storage.Path | None, peer: Peer) -> bool:
+    """Returns whether an earlier peer with this workdir was in the run that `peer` has joined."""
+    known = None if folder is None else _read(folder)
+    return known is not None and known.id == peer.run_id
+
+
 def check_finished(folder: storage.Path) -> None:
     """Raises a `ConfigError` if a finished workdir is not of the run that the environment names."""
     if (known := _read(folder)) is not None:

@@ -10,10 +10,13 @@ from jaxdec._typing import PyTree
 from jaxdec.engines.peers import membership, states, terms
 from jaxdec.engines.peers.batches import examples_of
 from jaxdec.engines.peers.replica import LARGE_BYTES
+from jaxdec.errors import ConfigError
 from jaxdec.loop.lifecycle import console_for
 from jaxdec.loop.resuming import restore
 from jaxdec.loop.store import Note, Start, Store
+from jaxdec.peers import options
 from jaxdec.peers.peer import Peer
+from jaxdec.run import precision
 from jaxdec.run.run import Run
 from jaxdec.workdir import array_names, workdir
 from jaxdec.workdir.checkpoint import Checkpoints
@@ -56,11 +59,16 @@ class PeerStore(Store):
     def _check_terms(self) -> None:
         console = console_for(self.run.processes)
         if self._peer is not None:
-            examples_of(self.run.data)  # Its error must come before this peer defines the run.
+            # These errors must come before this peer defines the run.
+            examples_of(self.run.data)
+            if is_new := self._newest() is None:
+                _check_dtype(self.run)
             note = functools.partial(console.print, soft_wrap=True)
             own = membership.protocol(self.folder)
             self.run = terms.check(self.run, self._peer, note, own)
             self.protocol = terms.protocol(self._peer, own)
+            if is_new and not membership.has_taken_part(self.folder, self._peer):
+                _check_unfinished(self.run, self._peer)
 
     def start(self, note: Note) -> Start:
         run = self.run
@@ -91,3 +99,21 @@ class PeerStore(Store):
                 start=int(start.state.step),
             )
         return start
+
+
+def _check_dtype(run: Run) -> None:
+    if run.config.scale_float16_loss and precision.uses_float16(run.program.objective):
+        raise ConfigError(
+            "the model's dtype is float16, but peers do not scale the loss, so small gradients "
+            "would become zero; use float32 (--config.model.dtype=float32) or bfloat16, or scale "
+            "the loss yourself and set config.scale_float16_loss=False"
+        )
+
+
+def _check_unfinished(run: Run, peer: Peer) -> None:
+    """Refuses a newcomer to a finished run, whose data and initial weights would have no effect."""
+    if peer.is_late and run.settings.check_workdir:
+        raise ConfigError(
+            f"the run {peer.options.run!r} on the hub has already ended; to train another, set "
+            f"{options.RUN} to a new name, or to get its model, set config.check_workdir=False"
+        )
