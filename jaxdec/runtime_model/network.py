@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jaxdec import errors
 from jaxdec.topology import Topology
 
 ALL_REDUCES = ("ring", "tree", "hierarchical")
+LEAST_USUAL_RATE = 125_000  # Bytes per second. A smaller number may mean Gbit/s or Mbit/s.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -305,12 +305,3 @@ class _Exchange(NamedTuple):
         `ready[i]` is the time at which node i is ready.
         """
         return ready[self.target]
-
-
-def hint_at_unit(field: str, bytes_per_second: float) -> None:
-    """Warns of a bandwidth without a unit that is below 1 Mbit/s."""
-    if bytes_per_second < 125_000:
-        errors.print_warning(
-            f"{field}={bytes_per_second:g} has no unit, and so means bytes per second; for "
-            f"{bytes_per_second:g}Gbit/s, use {bytes_per_second * 1e9 / 8:g}"
-        )

@@ -35,7 +35,7 @@ from ml_collections import ConfigDict
 from jaxdec.config import factories, spanning, variants
 from jaxdec.config.settings import resolve_mesh
 from jaxdec.console import screen
-from jaxdec.errors import ConfigError, warn
+from jaxdec.errors import ConfigError
 from jaxdec.loop.reporting.throughput import model_flops
 from jaxdec.planning.audit import fitted, spans_hosts, targets
 from jaxdec.planning.runtime import advice, audited, report, spmd
@@ -150,25 +150,32 @@ def _changes() -> dict[str, str]:
     return changes
 
 
-def _from_file(config: ConfigDict) -> tuple[ConfigDict, Profile, str | None]:
-    """Returns the config, the profile in --profile, and a warning if a node spans its hosts."""
+def _refuse_spanning(problem: str | None) -> None:
+    if problem:
+        raise ConfigError(f"plan cannot predict the transfers within a node, and {problem}")
+
+
+def _from_file(config: ConfigDict) -> tuple[ConfigDict, Profile]:
+    """Returns the config, and the profile in --profile."""
     per_node, changes = resolve_mesh(config).devices_per_node, _changes()
     if LINK.value is not None:
         changes = {"bandwidth": f"{targets.rate('--link', LINK.value):f}B/s"} | changes
     profile = load(pathlib.Path(str(PROFILE.value)), changes, per_node)
     hosts = math.ceil(config.nodes * per_node / profile.devices)
-    return config, profile, spanning.problem(config, [profile.devices] * hosts)
+    _refuse_spanning(spanning.problem(config, [profile.devices] * hosts))
+    return config, profile
 
 
-def _from_target(config: ConfigDict) -> tuple[ConfigDict, Profile, str | None]:
+def _from_target(config: ConfigDict) -> tuple[ConfigDict, Profile]:
     """Like `_from_file`, for --target. The returned config has the nodes that fill the target."""
     target = targets.described(str(TARGET.value)).measured(LINK.value, COMPUTE.value)
-    per_node, spans = resolve_mesh(config).devices_per_node, spans_hosts(config, target)
+    _refuse_spanning(spans_hosts(config, target))
+    per_node = resolve_mesh(config).devices_per_node
     nodes, rest = divmod(len(target.hosts), per_node)
     if rest or nodes < 2:
         raise ConfigError(
             f"the {len(target.hosts)} devices of --target={target.name} do not form several nodes "
-            f"of {per_node} each; {spans or 'name more devices, or change config.mesh'}"
+            f"of {per_node} each; name more devices, or change config.mesh"
         )
     if config.elastic:
         config = fitted(config, target)
@@ -178,7 +185,7 @@ def _from_target(config: ConfigDict) -> tuple[ConfigDict, Profile, str | None]:
         screen().print(f"note: to fill the target, this plan adds {added}", soft_wrap=True)
     name, objective = objective_of(config)
     profile = audited.profile_of(target, nodes, Model(name, objective.pure.bytes))
-    return config, changed(profile, _changes()), spans
+    return config, changed(profile, _changes())
 
 
 def main(_: Sequence[str]) -> None:
@@ -191,7 +198,7 @@ def main(_: Sequence[str]) -> None:
             )
         json_file, picture = command.output(JSON), command.output(PNG, ".png")
         describe = _from_file if TARGET.value is None else _from_target
-        config, profile, spans = describe(command.CONFIG.value)
+        config, profile = describe(command.CONFIG.value)
         audit = None
         if AUDIT.value is not None:
             audit = json.loads(text_files.read(pathlib.Path(AUDIT.value)))
@@ -208,8 +215,6 @@ def main(_: Sequence[str]) -> None:
         console = screen()
         is_changed = bool(SET.value or (PROFILE.value and LINK.value))
         console.print(report.header(profile, is_changed), soft_wrap=True)
-        if spans:
-            warn(spans)
         network = sent.network(profile)
         plans = {}
         for n in nodes:
@@ -225,7 +230,7 @@ def main(_: Sequence[str]) -> None:
         if note := report.hierarchy_note(config, sent, network.devices):
             console.print(f"note: {note}", soft_wrap=True)
         console.print(report.WITHOUT_HOST, soft_wrap=True)
-        warnings = report.warnings(profile, nodes) + ([report.SPANS_HOSTS] if spans else [])
+        warnings = report.warnings(profile, nodes)
         for warning in warnings:
             console.print(f"note: {warning}", soft_wrap=True)
         if json_file is not None:

@@ -39,14 +39,14 @@ def test_gossip_overlaps_on_every_gpu(gpu):
     assert overlap(found.phases[0].schedule) >= 0.95
 
 
-def test_an_audit_counts_a_node_that_spans_hosts_and_qualifies_its_verdict():
+def test_an_audit_counts_a_node_that_spans_hosts_and_ranks_nothing():
     config = jaxdec.default_config()
     config.update(nodes=2, mesh={"data": 2}, wire_dtype="bfloat16", model={"hidden": (256,)})
     with pytest.warns(UserWarning, match="spans hosts.*--config.nodes=4"):
         found = audit(config, targets.find("cuda:rtx4090:4x1").measured("1MB/s", None))
     assert found.per_step["step_s"] > found.run.program.model.bytes / 1e6
     results = to_json(found)
-    assert results["plan"]["options"]
+    assert "plan" not in results
     assert "A node spans hosts" in results["verdict"]
 
 

@@ -279,10 +279,11 @@ def test_bad_profiles(tmp_path, changes, message):
         load(written(tmp_path, **changes))
 
 
-@pytest.mark.parametrize(("rate", "hints"), [("25", True), ("25B/s", False), ("3e9", False)])
-def test_a_low_rate_without_a_unit_gets_a_hint(rate, hints, tmp_path, capsys):
-    load(written(tmp_path), {"bandwidth": rate})
-    assert ("means bytes per second; for 25Gbit/s" in capsys.readouterr().err) == hints
+def test_a_low_rate_needs_a_unit(tmp_path):
+    with pytest.raises(ConfigError, match="bandwidth=25 has no unit; write '25Gbit/s'"):
+        load(written(tmp_path), {"bandwidth": "25"})
+    for rate, read in ("25B/s", 25), ("3e9", 3e9):
+        assert load(written(tmp_path), {"bandwidth": rate}).between.bandwidth == read
 
 
 @pytest.mark.slow

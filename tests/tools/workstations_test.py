@@ -1,6 +1,5 @@
 """The tools notice a node that spans hosts, and know the GPUs of workstations."""
 
-import contextlib
 import ctypes
 import dataclasses
 import json
@@ -85,15 +84,15 @@ def test_a_run_looks_at_hosts_and_not_at_processes(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.weekly("None")
 @pytest.mark.parametrize("devices", [None, 1])
-def test_a_plan_always_predicts_and_warns_only_of_a_known_spanning_node(devices, tmp_path):
+def test_a_plan_refuses_only_a_known_spanning_node(devices, tmp_path):
     fields = json.loads(A100.read_text()) | {"devices": devices, "inside": None, "batch": None}
     (tmp_path / "profile").write_text(json.dumps({k: x for k, x in fields.items() if x}))
     flags = "--config=gpt2_small:fast", f"--profile={tmp_path}/profile", f"--json={tmp_path}/plan"
-    warns = pytest.warns(UserWarning, match="spans hosts.*--config.mesh.data=1")
-    with warns if devices else contextlib.nullcontext():
-        done = runs.call("plan", *flags)
-    assert done.returncode == 0
-    assert ("A node spans hosts" in done.stdout) == bool(devices)
+    done = runs.call("plan", *flags)
+    assert done.returncode == (2 if devices else 0)
+    if devices:
+        assert re.search("cannot predict.*spans hosts.*--config.mesh.data=1", done.stderr)
+        return
     [plan] = json.loads((tmp_path / "plan").read_text())["plans"]
     [own] = [each for each in plan["options"] if each["is_own"]]
     assert own["nic_bytes"] == pytest.approx(fields["model"]["bytes"] / 2)

@@ -9,9 +9,9 @@ from jaxdec.config.settings import AlgorithmSettings
 from jaxdec.config.validate import check_choice
 from jaxdec.engines.simulator import clock
 from jaxdec.engines.simulator.mailboxes import refuse
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, print_warning
 from jaxdec.gossip.gossip import FEW_BITS
-from jaxdec.runtime_model.network import hint_at_unit
+from jaxdec.runtime_model.network import LEAST_USUAL_RATE
 from jaxdec.topology import pairs as graph
 
 
@@ -79,7 +79,11 @@ def check_clock(config: ConfigDict) -> None:
     for field in ("seconds", "bandwidth", "traffic_seconds", "bucket_bytes"):
         if not fields[field] > 0:
             raise ConfigError(f"config.clock.{field}={fields[field]} must be above 0")
-    hint_at_unit("config.clock.bandwidth", fields.bandwidth)
+    if (rate := fields.bandwidth) < LEAST_USUAL_RATE:  # It is no error, since a model may be tiny.
+        print_warning(
+            f"config.clock.bandwidth={rate:g} is in bytes per second; for {rate:g}Gbit/s, use "
+            f"{rate * 1e9 / 8:g}"
+        )
     for field, least in (
         ("spread", 0),
         ("pause_seconds", 0),

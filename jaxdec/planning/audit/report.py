@@ -11,7 +11,7 @@ from jaxdec.planning.audit.memory import Memory
 from jaxdec.planning.audit.schedule import Transfer
 from jaxdec.planning.audit.targets import Chip
 from jaxdec.planning.runtime import audited
-from jaxdec.planning.runtime.report import SPANS_HOSTS, WITHOUT_HOST
+from jaxdec.planning.runtime.report import WITHOUT_HOST
 from jaxdec.planning.tables import titled
 from jaxdec.planning.verdict import ONE_DEVICE
 from jaxdec.runtime_model.model import MAX_PARTS
@@ -46,12 +46,15 @@ def to_json(audit: Audit) -> dict[str, Any]:
         return results
     if len(audit.target.hosts) == 1:
         return results | {"verdict": ONE_DEVICE}
-    plan = audited.plan(audit.run.program, audit.target, results)
-    results |= {"plan": plan, "verdict": f"{results['verdict']}\n{plan['verdict']}"}
     if spans_hosts(audit.run.config, audit.target):
         sent = max(sum(x["host_bytes"] for x in each["collectives"]) for each in results["phases"])
-        results["verdict"] += f"\n{SPANS_HOSTS} In all, a host sends {sent / 1e6:.4g} MB per step."
-    return results
+        results["verdict"] += (
+            "\nA node spans hosts, and the runtime model lacks the transfers within it, so other "
+            f"methods are not ranked. In all, a host sends {sent / 1e6:.4g} MB per step."
+        )
+        return results
+    plan = audited.plan(audit.run.program, audit.target, results)
+    return results | {"plan": plan, "verdict": f"{results['verdict']}\n{plan['verdict']}"}
 
 
 def _phase(compiled: Compiled, chip: Chip) -> dict[str, Any]:

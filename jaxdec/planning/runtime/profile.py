@@ -25,7 +25,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.planning.audit.targets import gpu_named, rate
 from jaxdec.runtime_model.compute import DISTRIBUTIONS, Compute
 from jaxdec.runtime_model.model import Work
-from jaxdec.runtime_model.network import ALL_REDUCES, Link, Network, hint_at_unit
+from jaxdec.runtime_model.network import ALL_REDUCES, LEAST_USUAL_RATE, Link, Network
 from jaxdec.topology import text_files
 
 VERSION = 1
@@ -263,8 +263,11 @@ def _read(kind: Any, given: Any, where: str) -> Any:
     if name in _RATES and isinstance(given, str):
         return rate(where, given)
     number = _number(kind, given, where, name)
-    if name in _RATES:
-        hint_at_unit(where, number)
+    if name in _RATES and number < LEAST_USUAL_RATE:
+        raise ConfigError(
+            f"{where}={number:g} has no unit; write '{number:g}Gbit/s', '{number:g}Mbit/s' or "
+            f"'{number:g}B/s'"
+        )
     return number
 
 

@@ -24,10 +24,6 @@ WITHOUT_HOST = (
     "Predictions leave out the host and the launching of kernels, which can set the pace of "
     "short steps."
 )
-SPANS_HOSTS = (
-    "The ranking leaves out the transfers within a node. A node spans hosts here, so every method "
-    "will be slower than predicted."
-)
 
 
 def header(profile: Profile, is_changed: bool) -> str:
