@@ -19,8 +19,8 @@ import numpy as np
 import optax
 
 from experiments import study
-from jaxdec.loop.identity import fingerprint
 from jaxdec import fit
+from jaxdec.loop.identity import fingerprint
 
 FOLDER = pathlib.Path(__file__).parent
 ARRAYS = (250, 500, 1000)

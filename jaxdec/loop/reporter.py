@@ -79,6 +79,21 @@ def _bad_columns(session: RunContext, start: int, step: int) -> list[str]:
     return [f"batch[{name!r}]" if name else "batch" for name in bad]
 
 
+class SaveTimer:
+    """Tells when the latest checkpoint is `minutes` old. With None, it never is."""
+
+    def __init__(self, minutes: float | None):
+        self.minutes = minutes
+        self.restart()
+
+    def restart(self) -> None:
+        self._saved_at = time.monotonic()
+
+    @property
+    def is_due(self) -> bool:
+        return self.minutes is not None and time.monotonic() - self._saved_at >= 60 * self.minutes
+
+
 class Reporter:
     """Logs, evaluates and checkpoints a run.
 
@@ -92,6 +107,7 @@ class Reporter:
       step: The number of completed steps.
       due: Whether logging, evaluation and checkpointing are due after the latest step.
       saved: The step of the latest checkpoint.
+      timer: The age of that checkpoint, on this process.
       clock: Measures throughput. The training loop fetches its batches through it, and pauses it
         while doing other work.
       window: The training metrics that have not been logged yet.
@@ -109,7 +125,7 @@ class Reporter:
         self._run, self._evaluation = run, evaluation or run.evaluator.create()
         self.is_stopped = False
         self.step = self.saved = int(session.state.step)
-        self._saved_at = time.monotonic()
+        self.timer = SaveTimer(run.config.checkpoint_minutes)
         self.due = Due(False, False, False)
         self.clock = BatchClock(run.program.first_steps, WorkCounter(run.program))
         self.window = Window(run.program.placement, session.window)
@@ -138,8 +154,7 @@ class Reporter:
 
         All processes must call this together.
         """
-        minutes = self._run.config.checkpoint_minutes
-        if minutes and self._run.processes.any(time.monotonic() - self._saved_at >= 60 * minutes):
+        if self.timer.minutes and self._run.processes.any(self.timer.is_due):
             self.due = self.due._replace(saves=True)
 
     def record(
@@ -277,5 +292,6 @@ class Reporter:
     def _write(self, step: int, state: TrainState, window: Entries) -> None:
         self.session.log.flush()
         self.session.checkpoints.save(step, state, window, self._run.program.model.dtypes)
-        self.saved, self._saved_at = step, time.monotonic()
+        self.saved = step
+        self.timer.restart()
         job_file.tell(saved=step)

@@ -84,6 +84,8 @@ class Store:
             restore.conversion_from(self.source, self.run)  # Raises before the workdir is created.
             self.run = self._with_frozen(self.source.folder)
             self._saved_config = self._config_in(self.source.folder)
+            if not self.run.settings.traits.is_synchronous:
+                self._check_position(self._position(self._open_source(self.source)))
         if tokens := tuning_checks.untrained_tokens(self.run):
             has_begun = self.source is not None or self._newest() is not None
             tuning_checks.refuse_untrained(tokens, self.run.program, has_begun=has_begun)
@@ -149,6 +151,21 @@ class Store:
         # Asynchronous engines record no position.
         fields = saved.log().get("data") or {"nodes": saved.nodes}
         return data_order.Position.from_json(fields, saved.step, self._saved_config)
+
+    def _check_position(self, saved: data_order.Position) -> None:
+        """Refuses a position that asynchronous engines, which only count batches, would lose."""
+        settings = self.run.settings
+        if saved.named:
+            found, remedy = f"skip_batches={saved.named}", "restore a run without skips"
+        elif saved.batch_size != settings.batch_size:
+            found, remedy = f"batch_size={saved.batch_size}", "keep that batch size"
+        else:
+            return
+        raise ConfigError(
+            f"config.restore={settings.restore} has {found}, so config.engine={settings.engine!r} "
+            f"would lose its position in the data; {remedy}, use a synchronous engine, or start a "
+            "new run from the model that jaxdec.load returns"
+        )
 
     def _config_in(self, folder: storage.Path) -> dict[str, Any]:
         def read() -> dict[str, Any]:

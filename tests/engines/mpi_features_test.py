@@ -10,7 +10,17 @@ import pytest
 import jaxdec
 from jaxdec import topology
 from tests.programs import host_methods, host_weights
-from tests.programs.mpi_features import CASES, FEW_BITS, MODEL, REFERENCED, TARGETS, X, fit, outcome
+from tests.programs.mpi_features import (
+    CASES,
+    FEW_BITS,
+    MODEL,
+    REFERENCED,
+    TARGETS,
+    TIMED,
+    X,
+    fit,
+    outcome,
+)
 from tests.references import algorithms as reference
 from tests.references import few_bits as few_bits_reference
 from tests.references import local_steps as local_steps_reference
@@ -110,7 +120,7 @@ def assert_local_steps_match_numpy(outcomes):
 )
 def test_consecutive_runs_of_one_job(compared, tmp_path, start):
     names = ["host diverges", "async diverges", "host freezes", "async freezes"]
-    names += [*compared, "resumed", "async", "weights"]
+    names += [*compared, "resumed", "async", "weights", *TIMED]
     found = train_over_mpi(start, tmp_path, 2, names)
     assert all("is not finite" in found[name] for name in names[:2])
     assert all("the optimizer's state" in found[name] for name in names[2:4])
@@ -120,6 +130,7 @@ def test_consecutive_runs_of_one_job(compared, tmp_path, start):
         count = 2 if name == "local steps" else None
         assert_close(found[name][:count], expected[:count], name)
     np.testing.assert_equal(found["resumed"], found["local steps"])
+    assert all(found[name] < 10**4 for name in TIMED)
     _, steps, model, _, best = found["async"]
     assert 8 <= steps < 10**6
     assert_close([best, model], [jaxdec.load(tmp_path / "async", MODEL).model] * 2, "async")

@@ -13,6 +13,7 @@ import optax
 
 import jaxdec
 from jaxdec.errors import TrainingDivergedError, TrainingInterruptedError
+from jaxdec.workdir import stored
 from tests.programs import host_methods, host_weights
 
 _RNG = np.random.default_rng(0)
@@ -123,6 +124,17 @@ def _interrupted(**fields):
     raise AssertionError("the run ignored SIGTERM")
 
 
+def _until_timer_saves(workdir, **fields):
+    """Returns the step at which a callback has seen a checkpoint that no step was due for."""
+    timed = dict(steps=10**4, checkpoint_every=10**4, checkpoint_minutes=1e-9, workdir=workdir)
+    return fit(**fields, **timed, callbacks=[lambda _: bool(stored.steps(workdir))]).summary[
+        "steps"
+    ]
+
+
+TIMED = {"timed": {}, "timed local steps": LOCAL, "timed async": {"engine": "async"}}
+
+
 def _train(name, **fields):
     if name in SAVED:
         return SAVED[name](fields["workdir"])
@@ -130,6 +142,8 @@ def _train(name, **fields):
         return sgd_with_local_steps(**fields, **REFERENCED[name], outer=name)
     if name in FEW_BITS:
         return in_few_bits(**fields, **FEW_BITS[name], wire_dtype=name)
+    if name in TIMED:
+        return _until_timer_saves(**fields, **TIMED[name])
     if name == "resumed":
         return outcome(_interrupted(**fields | CASES["local steps"]))
     if name.endswith(("diverges", "freezes")):

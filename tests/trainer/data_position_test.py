@@ -18,6 +18,7 @@ from jaxdec.config.settings import resolve
 from jaxdec.data.parallel_text.buckets import BucketedNodeBatches
 from jaxdec.data.parallel_text.sentence_pairs import SentencePairs, Texts
 from jaxdec.data.parallel_text.translation import PairsDataset
+from jaxdec.errors import ConfigError
 from jaxdec.loop.data_order import DataOrder
 from jaxdec.workdir import stored
 from tests.support import seeds
@@ -156,8 +157,11 @@ def test_an_iterator_with_another_batch_size_drops_the_batches_with_old_rows(tmp
 
 
 @pytest.mark.slow
-def test_asynchronous_workers_warn_that_they_ignore_earlier_skips(tmp_path, capsys):
-    count_uses(tmp_path / "a", batch_size=6, steps=2, skip_batches=(0, 1))
-    workers = dict(engine="async", topology="chain", clock={}, elastic=False)
-    count_uses(tmp_path / "b", batch_size=6, steps=3, restore=tmp_path / "a", **workers)
-    assert "may train on the rows that it used or skipped" in capsys.readouterr().err
+def test_asynchronous_workers_refuse_a_position_that_they_would_lose(tmp_path):
+    workers = dict(engine="async", topology="chain", clock={}, elastic=False, steps=4)
+    count_uses(tmp_path / "a", batch_size=6, steps=3, skip_batches=(2, 3))
+    count_uses(tmp_path / "b", batch_size=6, steps=3)
+    for source, size, found in ("a", 6, "skip_batches"), ("b", 12, "batch_size=6"):
+        with pytest.raises(ConfigError, match=f"has {found}.* would lose its position"):
+            count_uses(tmp_path / "c", batch_size=size, restore=tmp_path / source, **workers)
+    assert not (tmp_path / "c").exists()

@@ -152,6 +152,8 @@ def test_model_bytes_slows_the_links_and_is_not_counted():
     method = swift(optax.sgd(0.1))
     scaled = fit(method, CONGESTED | dict(model_bytes=8.0 * START.nbytes, bandwidth=160.0))
     np.testing.assert_equal(scaled.history, fit(method, CONGESTED).history)
+    of_pairs = {"averages_per_step", "own_staleness_mean", "own_staleness_max"}
+    assert not of_pairs & {*scaled.history, *scaled.summary}
 
 
 @pytest.mark.slow

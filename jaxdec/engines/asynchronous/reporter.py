@@ -89,8 +89,11 @@ class AsyncReporter(Reporter):
             self._count(self.records.get())
         _, evaluates, saves = due(self._settings, self.step, self._cut_at)
         return self.step < self._settings.steps and (
-            evaluates or saves or self.failures.needs_state
+            evaluates or saves or self._is_overdue(self.step) or self.failures.needs_state
         )
+
+    def _is_overdue(self, step: int) -> bool:
+        return step > self.saved and self.timer.is_due
 
     def end(self, parts: Mapping[int, Cut], tickets: Counter) -> dict[str, Any]:
         """Saves and evaluates the final models, and returns throughput and staleness statistics.
@@ -185,7 +188,7 @@ class AsyncReporter(Reporter):
         self.failures.conclude(self._damage(parts), step)
         now = due(self._settings, step, self._cut_at)
         self._cut_at = step
-        if now.saves or saves:
+        if now.saves or saves or self._is_overdue(step):
             self._save(parts, step)
         if now.evaluates:
             self._evaluate(parts, step)

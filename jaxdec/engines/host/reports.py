@@ -51,6 +51,7 @@ class Reports:
         self._error: BaseException | None = None
         self._step_lock = threading.Lock()
         self._stop_at: int | None = None
+        self._save_at = 0  # The step of the latest checkpoint that the timer has asked for.
 
     def __enter__(self) -> "Reports":
         if self._in_background:
@@ -81,6 +82,8 @@ class Reports:
         with self._step_lock:
             reporter.advance()
             stops = reporter.step == self._stop_at
+            if reporter.step == self._save_at:
+                reporter.due = reporter.due._replace(saves=True)
         if any(reporter.due) or stops:
             reporter.clock.wait_for(metrics)
             reporter.clock.pause()
@@ -140,8 +143,8 @@ class Reports:
                 return
             try:
                 if self._record(view, metrics) and self._stop_at is None:
-                    with self._step_lock:  # All processes stop at a step that none has passed.
-                        self._stop_at = self._exchange.world.reduce(self._reporter.step + 1, max)
+                    with self._step_lock:
+                        self._stop_at = self._step_ahead()
                 self._keep(view, state, sent, stops)
             except BaseException as error:
                 self._error = error
@@ -153,20 +156,33 @@ class Reports:
         if stops:
             done.result()
 
+    def _step_ahead(self) -> int:
+        """Agrees on a step that no process has passed. The caller must hold the step lock."""
+        return self._exchange.world.reduce(self._reporter.step + 1, max)
+
     def _record(
         self, reporter: Reporter, metrics: list[dict[str, jax.Array]], node: Node | None = None
     ) -> bool:
         """Gathers the training metrics of all nodes, and logs them if a log entry is due.
 
         Without a `node` that waits meanwhile, the state after a failed step is checked later, at
-        the next evaluation or checkpoint.
+        the next evaluation or checkpoint. If `checkpoint_minutes` have passed on any process, all
+        save at their next common step.
 
         Returns whether any process has been asked to terminate, for example by SIGTERM.
         """
         # Arrays are a tenth of the size of JSON numbers, and share a slow link with the models.
         series = {name: np.array([each[name] for each in metrics]) for name in metrics[0]}
-        own = series, self._session.terminated.is_set(), reporter.clock.waited
-        by_node, asked, waits = zip(*self._exchange.world.all_gather(own), strict=True)
+        own = (
+            series,
+            self._session.terminated.is_set(),
+            reporter.clock.waited,
+            reporter.timer.is_due,
+        )
+        by_node, asked, waits, overdue = zip(*self._exchange.world.all_gather(own), strict=True)
+        if any(overdue) and not reporter.due.saves and self._save_at < reporter.step:
+            with self._step_lock:
+                self._save_at = self._step_ahead()
         if self._session.snapshots is not None:
             self._session.snapshots.confirm(reporter.step)
         reporter.window.extend(

@@ -50,17 +50,25 @@ class Throughput:
         """Each worker's fraction of the gradients so far."""
         return (self._counts / self.gradients).tolist()
 
-    def summary(self) -> dict[str, Any]:
-        """Returns the elapsed virtual time, the gradients per second, and the staleness so far."""
+    def summary(self, exchanges: int | None = None) -> dict[str, Any]:
+        """Returns the elapsed virtual time, the gradients per second, and the staleness so far.
+
+        `exchanges` is the number of pairwise averages, if the method makes such.
+        """
         means = (self._staleness[0] / self.gradients).tolist()
         most = self._staleness[1].tolist()
-        return {
+        found = {
             "virtual_seconds": self.seconds,
             "gradients_per_virtual_second": self.gradients / self.seconds,
             "gradients_per_virtual_second_workers": (self._counts / self.seconds).tolist(),
             "gradient_share_workers": self.shares,
             "staleness_mean": means[0],
             "staleness_max": most[0],
+        }
+        if exchanges is None:
+            return found
+        return found | {
+            "averages_per_step": 2 * exchanges / self.gradients,
             "own_staleness_mean": means[1],
             "own_staleness_max": most[1],
         }

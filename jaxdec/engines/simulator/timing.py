@@ -36,9 +36,8 @@ def timed(config: ConfigDict, folder: storage.Path | None = None) -> dict[str, A
         throughput.add(applied)
     if folder is not None:
         method.save_mixing(folder)
-    found = throughput.summary() | method.summary()
-    if "exchanges" in found:
-        found["averages_per_step"] = 2 * found["exchanges"] / throughput.gradients
+    found = method.summary()
+    found = throughput.summary(found.get("exchanges")) | found
     return {
         "method": config.clock.method,
         "algorithm": config.algorithm.name,

@@ -63,7 +63,7 @@ def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callbac
                 "method": config.clock.method,
                 "steps_per_second": throughput.gradients / config.nodes / throughput.seconds,
                 **measured,
-                **throughput.summary(),
+                **throughput.summary(measured.get("exchanges")),
                 "bytes_per_gradient": measured["bytes_sent"] / throughput.gradients,
             }
     return store
@@ -90,10 +90,12 @@ def _checked_steps(
             window = []
 
 
-def _logged(window: Sequence[Applied], workers: int) -> dict[str, Any]:
+def _logged(method: methods.Method, window: Sequence[Applied]) -> dict[str, Any]:
     """Returns the training metrics of the gradients since the last log."""
-    averages = np.mean([each.own_staleness for each in window])
-    return means(window, workers) | {"averages_per_step": averages}
+    found = means(window, method.cluster.workers)
+    if isinstance(method.events, AdPsgd):
+        found["averages_per_step"] = np.mean([each.own_staleness for each in window])
+    return found
 
 
 def _origin(session: RunContext) -> TrainState:
@@ -172,7 +174,7 @@ def _train_asynchronous(
             reporter.advance()
             reporter.check_timer()
             if reporter.due.logs:
-                session.log.record(step, _logged(window, n))
+                session.log.record(step, _logged(method, window))
             if reporter.due.saves or reporter.due.evaluates or stops:
                 reporter.save_and_evaluate(_state_of_nodes(method, n, step), earlier + total, stops)
         if stops:
@@ -183,11 +185,7 @@ def _train_asynchronous(
         shared_data.warn_if_unequal(throughput.shares)
     if session.folder is not None:
         method.save_mixing(session.folder)
-    found = method.summary()
-    return found | {
-        "averages_per_step": 2 * found.get("exchanges", 0) / throughput.gradients,
-        "bytes_sent_per_node_per_step": sent,
-    }
+    return method.summary() | {"bytes_sent_per_node_per_step": sent}
 
 
 def _bytes(method: methods.Method, throughput: Throughput, size: int) -> int:
