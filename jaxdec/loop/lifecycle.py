@@ -272,8 +272,8 @@ def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
         "steps": log.history[-1]["step"],  # A callback may have stopped the run early.
         "seed": settings.seed,
         **_shares(run.program),
-        **measured,
         "examples_per_second": measured["steps_per_second"] * settings.batch_size,
+        **measured,  # In translation, it has the number of sentence pairs instead.
         **log.final_scores(),
         "executables": run.program.executables,
         "processes": run.processes.count,

@@ -62,6 +62,12 @@ def test_a_run_gives_its_true_counts():
 
 
 @pytest.mark.slow
+def test_the_speed_counts_sentence_pairs(plain):
+    summary = jaxdec.load(plain).summary
+    assert summary["examples_per_second"] == pytest.approx(2 * 4 * 3 * summary["steps_per_second"])
+
+
+@pytest.mark.slow
 def test_a_restored_run_continues_to_the_bit_and_is_exported(plain, tmp_path):
     train_and_evaluate(config_of(restore=f"{plain}/checkpoints/2"), tmp_path / "run")
     assert_same_models(tmp_path / "run", plain, atol=0)

@@ -198,7 +198,7 @@ def _gpt(**fields):
 )
 def test_the_flops_of_a_gpt_are_six_per_parameter_and_token_and_those_of_attention(fields):
     run = _gpt(**fields)
-    tally = WorkCounter(run)(
+    tally = WorkCounter(run.program)(
         jax.tree.map(lambda x: np.ones(x.shape, x.dtype), run.program.abstract_batch())
     )
     parameters = sum(x.size for x in jax.tree.leaves(run.program.model.params))

@@ -103,10 +103,12 @@ class Outputs:
         clock.pause()
         tally, rate = clock.end_lap()
         clock.resume()
-        found = self._context.throughput.lap(tally, rate / self._context.run.settings.nodes)
-        if "tokens_per_second" in found:
-            found["tokens_per_second"] *= examples_per_second / found["examples_per_second"]
-        return found | {"examples_per_second": examples_per_second}
+        settings = self._context.run.settings
+        found = self._context.throughput.lap(tally, rate / settings.nodes)
+        if "tokens_per_second" not in found:
+            return found | {"examples_per_second": examples_per_second}
+        scale = examples_per_second / (rate * settings.node_batch_size)
+        return found | {k: scale * found[k] for k in ("examples_per_second", "tokens_per_second")}
 
     def reached(self, step: int) -> bool:
         self._context.checkpoints.check()

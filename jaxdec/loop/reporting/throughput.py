@@ -39,6 +39,7 @@ class Tally(NamedTuple):
     seconds: float = 0.0  # The time of the steps that were timed.
     waited: float = 0.0  # The part of `seconds` in which the devices were idle for lack of a batch.
     host: float = 0.0  # The host's part of `seconds`, in steps that found the devices idle.
+    pairs: float = 0.0  # The sentence pairs. In translation, `batch_size` counts tokens instead.
 
     def plus(self, other: "Tally") -> "Tally":
         return Tally(*map(operator.add, self, other))
@@ -56,7 +57,8 @@ class WorkCounter:
         if shapes not in self._peak_seconds:
             self._peak_seconds[shapes] = _peak_seconds(self._program, batch)
         nodes = len(jax.tree.leaves(batch)[0])
-        return Tally(nodes, count_tokens(batch), nodes * self._peak_seconds[shapes])
+        peak_seconds = nodes * self._peak_seconds[shapes]
+        return Tally(nodes, count_tokens(batch), peak_seconds, pairs=_count_pairs(batch))
 
 
 class Throughput:
@@ -107,7 +109,7 @@ class Throughput:
         if not tally.batches:
             return {}
         rate = steps_per_second * self._program.settings.nodes / tally.batches
-        found = {}
+        found = {"examples_per_second": rate * tally.pairs} if tally.pairs else {}
         if tally.tokens:
             found["tokens_per_second"] = rate * tally.tokens
         if tally.peak_seconds:
@@ -249,9 +251,8 @@ def count_tokens(batch: data.Batch) -> int:
     if not isinstance(batch, dict):
         return 0
     inputs = batch.get("inputs")
-    is_pairs = isinstance(inputs, dict) and _is_ids(inputs.get("target"))
     has_labels = _is_ids(batch.get("labels"))
-    if is_pairs and has_labels:
+    if _is_pairs(batch):
         return int(np.count_nonzero(batch["labels"] >= 0))
     candidates = batch.get("input_ids"), batch.get("tokens"), inputs if has_labels else None
     ids: Any = next(filter(_is_ids, candidates), None)
@@ -259,6 +260,21 @@ def count_tokens(batch: data.Batch) -> int:
         return 0
     mask: Any = batch.get("segments", batch.get("attention_mask"))
     return int(np.count_nonzero(mask)) if np.shape(mask) == ids.shape else ids.size
+
+
+def _count_pairs(batch: data.Batch) -> int:
+    """Returns the sentence pairs in a batch [nodes, rows, ...]. A row may pack several."""
+    if not _is_pairs(batch):
+        return 0
+    segments = batch["inputs"].get("target_segments")
+    return int((segments if _is_ids(segments) else batch["labels"] >= 0).max(-1).sum())
+
+
+def _is_pairs(batch: data.Batch) -> bool:
+    inputs = batch.get("inputs") if isinstance(batch, dict) else None
+    return (
+        isinstance(inputs, dict) and _is_ids(inputs.get("target")) and _is_ids(batch.get("labels"))
+    )
 
 
 def _is_ids(x: Any) -> bool:
