@@ -1,6 +1,7 @@
 """Token ids, text corpora, matrices and graphs, as other programs write them."""
 
 import gzip
+import io
 import json
 
 import networkx as nx
@@ -53,6 +54,23 @@ def test_llmc_shards_are_read_in_order_without_their_headers(tmp_path):
     np.testing.assert_array_equal(read_ids(tmp_path, 50257), NARROW[:600])
 
 
+@pytest.mark.parametrize(
+    ("read", "other"),
+    [("train.bin", "train_1.bin"), ("train_0.bin", "train_1.npy"), ("val.bin", "web_val_2.bin")],
+)
+def test_no_token_file_is_left_out(read, other, tmp_path):
+    for name in (read, other, "val.bin"):
+        NARROW.tofile(tmp_path / name)
+    (tmp_path / ("train_0.bin" if read == "val.bin" else read)).write_bytes(NARROW.tobytes())
+    with pytest.raises(data.DataError, match=f"{other} would be left out, because {read}"):
+        read_ids(tmp_path, 50257)
+
+
+def npy(ids):
+    np.save(file := io.BytesIO(), ids)
+    return file.getvalue()
+
+
 NOT_IDS = {
     "jsonl": (b'{"text": "a short story"}\n' * 100, 50257, "holds text"),
     "decimal": (b"17 4 256 1\r\n" * 100, 128256, "holds text"),
@@ -62,6 +80,8 @@ NOT_IDS = {
     "truncated": (llmc(NARROW)[:-2], 50257, "header for 601 tokens, followed by 1,200 bytes"),
     "wide": (WIDE.astype("<u4").tobytes(), 65536, "wider than 16 bits"),
     "wrapped": (WIDE[:600].astype("<u2").tobytes(), 128256, "2-byte ids are too small"),
+    "wrapped in llm.c": (llmc(NARROW), 128256, "uint16 ids, which wrap around"),
+    "wrapped in npy": (npy(WIDE.astype("<u2")), 128256, "uint16 ids, which wrap around"),
 }
 
 

@@ -144,7 +144,8 @@ def test_profiles_and_audits_may_have_a_byte_order_mark(tmp_path):
     for encoding in ("utf-8-sig", "utf-16"):
         path.write_text(json.dumps(written, ensure_ascii=False), encoding=encoding)
         assert profile.load(path).machine == "zwölf"
-        path.write_text('{"phases": [{"flops_in_flight_share": 0.5}]}', encoding=encoding)
+        phase = {"gossip_bytes": 1, "flops_in_flight_share": 0.5, "compute_in_flight_share": 0.5}
+        path.write_text(json.dumps({"gossips": True, "phases": [phase]}), encoding=encoding)
         assert plan.hidden(path) == 0.5
     path.write_text(json.dumps(written, ensure_ascii=False), encoding="latin-1")
     with pytest.raises(ConfigError, match="is not UTF-8 text"):

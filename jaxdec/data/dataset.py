@@ -9,7 +9,7 @@ import jax
 import numpy as np
 
 from jaxdec.data import prefetch, ranges, seeding
-from jaxdec.errors import warn
+from jaxdec.errors import DataError
 
 Batch = dict[str, Any]  # "inputs" and "labels": pytrees of arrays [examples, ...]
 
@@ -172,7 +172,7 @@ class ArrayExamples(Indexable):
 
     def __init__(self, inputs: np.ndarray, labels: np.ndarray):
         if labels.dtype.kind == "f" and (labels % 1).any():
-            warn("labels has fractions, which are cut off; give each class a whole number")
+            raise DataError("labels has fractions; give each class a whole number")
         self._inputs = inputs
         self.groups = labels.astype(np.int32)
 

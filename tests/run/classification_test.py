@@ -40,5 +40,5 @@ def test_axes_of_size_one_do_not_matter():
 
 def test_a_fraction_is_no_class():
     assert np.isnan(scores(LABELS + 0.5)[0])
-    with pytest.warns(UserWarning, match="labels has fractions"):
+    with pytest.raises(jaxdec.data.DataError, match="labels has fractions"):
         jaxdec.data.ArrayExamples(LOGITS, LABELS + 0.5)

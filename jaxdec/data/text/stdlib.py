@@ -19,7 +19,7 @@ from rich.progress import track
 from jaxdec.data import prepared
 from jaxdec.data.dataset import Dataset
 from jaxdec.data.text import texts, tokens
-from jaxdec.errors import DataError, print_warning
+from jaxdec.errors import DataError
 
 NEEDS = (
     "nothing: Python's own source files; or --source=FOLDER containing .txt, .jsonl or .py files"
@@ -94,6 +94,7 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
     If `source` has both text files and Python files, only the kind with more bytes in total is
     used.
     """
+    is_own = source is not None
     prose = texts.find(source) if source else {}
     source = source or pathlib.Path(sysconfig.get_path("stdlib"))
     check_source(data_dir, source)
@@ -112,10 +113,10 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
         for split, chosen in (("train", ~test), ("test", test))
     }
     if splits(data_dir) is not None:
-        if not all(_is_stored(data_dir, split, files[split]) for split in files):
-            print_warning(
-                f"--source={source} now gives other text than {data_dir / FOLDER} holds, which is "
-                "kept; to read the new text, remove that folder or use another --data_dir"
+        if is_own and not all(_is_stored(data_dir, split, files[split]) for split in files):
+            raise prepared.OtherSourceError(
+                f"--source={source} now gives other text than {data_dir / FOLDER} holds; to read "
+                "the new text, remove that folder or use another --data_dir"
             )
         return
     with prepared.atomic_folder(data_dir / FOLDER) as folder:

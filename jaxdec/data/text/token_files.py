@@ -33,6 +33,8 @@ _CONTAINER = re.compile(
     rb"\x1f\x8b\x08|PK\x03\x04|\x28\xb5\x2f\xfd|\xfd7zXZ|BZh\d1AY|PAR1|ARROW1|\x89HDF"
 )
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0e-\x1a]")
+_SHARD = r"(.*[-_.])?{}[-_.]?\d*(-of-\d+)?"  # the name of a split's file, without its suffix
+_SPLITS = ("train",), ("test", "val", "valid", "validation")
 _CHUNK = 2**26  # tokens that are checked at a time
 
 
@@ -120,8 +122,8 @@ def load(
       context: the sequence length in tokens.
 
     Raises:
-      DataError: a file is missing, too short, truncated, in an unknown format, or has ids outside
-        the vocabulary.
+      DataError: a file is missing, too short, truncated, in an unknown format, would be left out,
+        or has ids that do not fit the vocabulary.
     """
     if context < 1:
         raise DataError(f"data.context={context} must be at least 1")
@@ -134,7 +136,10 @@ def load(
     def read(path: pathlib.Path) -> np.ndarray:
         return np.memmap(path, record.dtype, mode="r") if record else _read(path, vocabulary)
 
-    train, test = (_windows(x, list(map(read, x)), context) for x in _splits(data_dir, folder))
+    splits = _splits(data_dir, folder)
+    for paths, names in zip(splits, _SPLITS, strict=True):
+        _check_complete(paths, names)
+    train, test = (_windows(x, list(map(read, x)), context) for x in splits)
     return Dataset(train, test, input_shape=(context,), classes=vocabulary)
 
 
@@ -152,9 +157,8 @@ def location(data_dir: pathlib.Path, folder: str) -> pathlib.Path:
     return prepared.root(data_dir) / pathlib.Path(folder).expanduser()
 
 
-def _splits(data_dir: pathlib.Path, folder: str) -> tuple[list[pathlib.Path], list[pathlib.Path]]:
-    given = location(data_dir, folder)
-    return _split(given, "train"), _split(given, "test", "val", "valid", "validation")
+def _splits(data_dir: pathlib.Path, folder: str) -> list[list[pathlib.Path]]:
+    return [_split(location(data_dir, folder), *names) for names in _SPLITS]
 
 
 def _split(folder: pathlib.Path, *names: str) -> list[pathlib.Path]:
@@ -165,12 +169,22 @@ def _split(folder: pathlib.Path, *names: str) -> list[pathlib.Path]:
     can report that file as missing.
     """
     paths = sorted(folder.glob("[!.]*"))
-    shard = r"(.*[-_.])?{}[-_.]?\d*(-of-\d+)?"
-    for pattern in (r"{}\.bin", shard + r"\.bin", shard + r"\.npy"):
+    for pattern in (r"{}\.bin", _SHARD + r"\.bin", _SHARD + r"\.npy"):
         for name in names:
             if found := [path for path in paths if re.fullmatch(pattern.format(name), path.name)]:
                 return found
     return [folder / f"{names[0]}.bin"]
+
+
+def _check_complete(paths: list[pathlib.Path], names: Sequence[str]) -> None:
+    """Raises a `DataError` if a file beside `paths` has the same one of a split's `names`."""
+    name = next(x for x in names if re.fullmatch(_SHARD.format(x), paths[0].stem))
+    for path in sorted(set(paths[0].parent.glob("[!.]*")) - set(paths)):
+        if re.fullmatch(_SHARD.format(name) + r"\.(bin|npy)", path.name):
+            raise DataError(
+                f"{path} would be left out, because {paths[0].name} is read instead; move it away, "
+                f"or number all files of that split and give them one suffix, as in {name}_0.bin"
+            )
 
 
 def _windows(paths: list[pathlib.Path], arrays: list[np.ndarray], context: int) -> Windows:
@@ -207,6 +221,11 @@ def _read(path: pathlib.Path, vocabulary: int) -> np.ndarray:
         )
     else:
         tokens = _raw(path) if vocabulary <= 2**16 else _raw_wide(path, vocabulary)
+    if vocabulary > 256**tokens.itemsize:
+        raise DataError(
+            f"{path} holds {tokens.dtype} ids, which wrap around in data.vocabulary={vocabulary}; "
+            "write the tokenizer's ids as uint32, or set a smaller data.vocabulary"
+        )
     if tokens.dtype != _RAW or vocabulary < 2**16:
         _check_ids(path, tokens, vocabulary)
     return tokens
@@ -246,7 +265,7 @@ def _raw_wide(path: pathlib.Path, vocabulary: int) -> np.ndarray:
                 return tokens
     raise DataError(
         f"{path} does not hold little-endian ids of 4 or 8 bytes, and 2-byte ids are too small for "
-        f"data.vocabulary={vocabulary}; write the ids as uint32, or with numpy.save"
+        f"data.vocabulary={vocabulary}; write the ids as uint32"
     )
 
 
