@@ -167,8 +167,8 @@ class Indexed:
         epoch, i = divmod(index, len(self))
         return self._in_epoch(epoch)[i] if epoch else self.source[i]
 
-    def warn_if_misread(self, batch_size: int) -> None:
-        """Warns if the first item of the user's dataset does not look like a single example.
+    def check_first_item(self, batch_size: int) -> None:
+        """Refuses or warns if the first item of the dataset does not look like a single example.
 
         There are two such cases. The item may look like a whole batch. Or it may be a list `[x,
         y]`, which would be stacked into one array instead of being read as an input and a label.
@@ -179,11 +179,17 @@ class Indexed:
         rows, *others = leading_sizes(example)
         signs = rows == batch_size, len({x.ndim for x in leaves}) > 1, len(self) < batch_size
         if rows > 1 and not others and sum(signs) >= (1 if isinstance(self.source, list) else 2):
-            warn(
+            problem = (
                 f"each item of {self._name} is read as one example, but the first looks like a "
                 f"batch: {format_shapes(example)}; pass batches as an iterator: "
-                f"{'iter' if self._name == 'test' else 'itertools.cycle'}(batches)"
+                f"{'iter' if self._name.startswith('test') else 'itertools.cycle'}(batches)"
             )
+            if all(signs[:2]):
+                raise ConfigError(
+                    f"{problem}; if it is one example, stack the examples into arrays, or give its "
+                    "arrays one number of axes, as with mask[..., None]"
+                )
+            warn(problem)
         elif isinstance(item, list) and isinstance(example, np.ndarray) and len(item) == 2:
             self._normalizer.note(
                 f"each example of {self._name} is a list, and is stacked into one array "

@@ -180,6 +180,7 @@ class UserData:
       normalizer: converts examples and batches to NumPy arrays.
       nodes: the number of nodes over which the result of `split_by` is divided.
       has_workers: whether worker processes will read the sources.
+      trains: whether a run will train on the data. Otherwise items that look like batches pass.
 
     Attributes:
       train: the training examples, or None for an iterator or `each_node`.
@@ -199,8 +200,9 @@ class UserData:
         nodes: int = 1,
         *,
         has_workers: bool = False,
+        trains: bool = True,
     ):
-        self._has_workers = has_workers
+        self._has_workers, self._trains = has_workers, trains
         self._nodes = nodes
         self.split_values = train.values if isinstance(train, Shards) else None
         if isinstance(train, Shards):
@@ -212,6 +214,7 @@ class UserData:
         self._batch_size, self._eval_examples = batch_size, eval_examples
         self._stream: Stream | None = None
         self._own: dict[int, Any] = {}
+        self._own_tests: dict[str, Examples | list[Batch] | None] = {}
         self._survivors: Sequence[int] = ()
         self._dead: Sequence[int] = ()
         if not isinstance(train, EachNode):
@@ -237,14 +240,14 @@ class UserData:
         elif isinstance(test, Shards):
             if self.split_values is None:
                 raise ConfigError(
-                    f"{_test_label(name)} is split by {test.name!r}, but train is not; split both "
-                    "with split_by, or pass test=jaxdec.each_node(load)"
+                    f"{label_of_test(name)} is split by {test.name!r}, but train is not; split "
+                    "both with split_by, or pass test=jaxdec.each_node(load)"
                 )
             self.own_test_sets[name] = test.over(self._nodes, self.split_values)
         elif isinstance(test, EachNode):
             self.own_test_sets[name] = test.load
         elif test is not None:
-            label = _test_label(name)
+            label = label_of_test(name)
             if name in self.test_sets:
                 raise ConfigError(f"{label} is given twice; use a different name for each test set")
             found = self._examples(test, label, self._batch_size)
@@ -255,12 +258,22 @@ class UserData:
     def own_tests(self, nodes: Sequence[int]) -> Iterator[tuple[str, list[Examples | None]]]:
         """Yields the name of each of the `own_test_sets`, with the parts of `nodes`."""
         for name in self.own_test_sets:
-            yield name, [self._test_of(name, node) for node in nodes]
+            parts, label = [self.test_of(name, node) for node in nodes], label_of_test(name)
+            yield (
+                name,
+                [Arrays(x[0], label, self.normalizer) if isinstance(x, list) else x for x in parts],
+            )
 
-    def _test_of(self, name: str, node: int) -> Examples | None:
-        """Loads a node's part of one of the `own_test_sets`, or returns None if it has none."""
+    def test_of(self, name: str, node: int) -> Examples | list[Batch] | None:
+        """Returns a node's part of one of the `own_test_sets`, or None if it has none."""
         node = self._survivors[node] if self._dead else node
-        source, label = self.own_test_sets[name](node), f"{_test_label(name)}({node})"
+        label = f"{label_of_test(name)}({node})"
+        if label not in self._own_tests:  # An iterator can be read only once.
+            self._own_tests[label] = self._opened_test(self.own_test_sets[name](node), label)
+        return self._own_tests[label]
+
+    def _opened_test(self, source: Any, label: str) -> Examples | list[Batch] | None:
+        """Returns a node's test examples. Those of an iterator are joined into one batch."""
         if source is None:
             return None
         if (found := self._examples(source, label, self._batch_size)) is not None:
@@ -268,13 +281,12 @@ class UserData:
         batches = _read_test(source, self._eval_examples, self.normalizer, label)
         if len({_signature(batch, 1) for batch in batches}) > 1:
             raise ConfigError(f"{label} has examples of different shapes; pad them to one shape")
-        joined = jax.tree.map(lambda *x: np.concatenate(x), *batches) if batches else None
-        return None if joined is None else Arrays(joined, label, self.normalizer)
+        return [jax.tree.map(lambda *x: np.concatenate(x), *batches)] if batches else None
 
     def _examples(self, source: Any, name: str, batch_size: int) -> Arrays | Indexed | None:
         found = examples(source, name, self.normalizer, has_workers=self._has_workers)
-        if isinstance(found, Indexed):
-            found.warn_if_misread(batch_size)
+        if isinstance(found, Indexed) and self._trains:
+            found.check_first_item(batch_size)
         return found
 
     def shared_among(self, survivors: Sequence[int], nodes: int) -> "UserData":
@@ -317,7 +329,7 @@ class UserData:
             }
         else:
             train = {"train": self._stream or self.train}
-        tests = {_test_label(name): each for name, each in self.test_sets.items()}
+        tests = {label_of_test(name): each for name, each in self.test_sets.items()}
         return train | {"test": None} | tests
 
     @property
@@ -400,7 +412,8 @@ def sizes(
     return list(map(len, own))
 
 
-def _test_label(name: str) -> str:
+def label_of_test(name: str) -> str:
+    """Returns what messages call the test set `name`."""
     return f"test[{name!r}]" if name else "test"
 
 

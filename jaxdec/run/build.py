@@ -115,8 +115,11 @@ def build(
         lazy=lazy or defers,
         own=user_data,
         labels=settings.topology.labels,
+        trains=trains,
     )
-    if isinstance(task.train, Shards):
+    if trains and isinstance(task.train, Shards):
+        if not task.train.has_values(names := settings.topology.labels or ()):
+            task.train.check_order(names)
         task.train.check_order(settings.topology.row_labels)
     given_model = task.model
     placement = _place(settings, devices)
@@ -357,12 +360,13 @@ def _task_and_data(
     lazy: bool = False,
     own: sources.UserData | None = None,
     labels: Sequence[Hashable] | None = None,
+    trains: bool = True,
 ) -> tuple[Task, data.Dataset | sources.UserData, Sequence[np.ndarray]]:
     """Returns (task, dataset, indices of each node's training examples) for a run.
 
     A task bundles the model, loss and data. Two flags apply to a built-in model: `abstract`
     replaces the weights with their shapes, and `lazy` postpones initializing the weights. `own` is
-    the user's data, if it is open already. For `labels`, see `build`.
+    the user's data, if it is open already. For `labels`, see `build`, and for `trains`, `UserData`.
     """
     if task is None and builtin is not None:
         task = make_task(config, builtin.dataset, abstract=abstract, lazy=lazy)
@@ -381,6 +385,7 @@ def _task_and_data(
             Normalizer(note),
             config.nodes,
             has_workers=bool(config.data.workers),
+            trains=trains,
         )
     validate.check_data(config, own)
     return task, own, factories.make_partition(config, own)

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxdec.errors import warn
+from jaxdec.errors import ConfigError
 from jaxdec.topology import text_files
 from jaxdec.topology.labels import are_positions
 
@@ -175,14 +175,14 @@ def check_labels(name: str, rows: list[str], columns: list[str]) -> None:
 
 
 def row_labels(tables: Any) -> tuple[Any, ...]:
-    """Returns the labels of a DataFrame or a list of them, and warns if their orders differ."""
+    """Returns the labels of a DataFrame or a list of them, which must have one order."""
     listed = tables if isinstance(tables, list | tuple) else [tables]
     axes = [tuple(axis) for table in listed for axis in getattr(table, "axes", ())]
     first = next((axis for axis in axes if not are_positions(axis)), ())
     if any(axis != first and set(axis) == set(first) for axis in axes):
-        warn(
+        raise ConfigError(
             "the topology's DataFrames list their labels in different orders, but row i is always "
-            "node i; give them one order with table.loc[labels, labels]"
+            "node i; give them one order with table.loc[labels, labels], or pass table.to_numpy()"
         )
     return first
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from etils import epy
 
-from jaxdec.errors import ConfigError, warn
+from jaxdec.errors import ConfigError
 from jaxdec.topology import array_files, blocks, functions, labels, spectrum
 from jaxdec.topology.blocks import Edges
 from jaxdec.topology.core import (
@@ -114,13 +114,14 @@ def in_order_of(names: Sequence[Hashable], function: Callable[[int], Any]) -> Ca
         matrix = as_matrix(graph := function(step), step)
         if (own := labels_of(graph)) is None or own == names or len(own) != len(names):
             return matrix
-        if None in (order := labels.positions(own, names)):
-            warn(
-                "some graphs of the topology function lack labels of its first graph, so their "
-                "nodes are taken by position; give all graphs the same labels"
-            )
+        if None not in (order := labels.positions(own, names)):
+            return matrix[order][:, order]
+        if labels.are_positions(own):
             return matrix
-        return matrix[order][:, order]
+        raise ConfigError(
+            f"topology({step}) has no node {names[order.index(None)]!r}, unlike topology(0); give "
+            "all graphs the same labels, or return a mixing matrix to take the nodes by position"
+        )
 
     pushes = isinstance(function, functions.ColumnStochastic)
     return functions.ColumnStochastic(ordered) if pushes else ordered
@@ -155,7 +156,7 @@ class Changing:
         """Returns the mixing matrix of a round."""
         graph = self._function(step)
         self._first = self._first if step else graph
-        array_files.row_labels([self._first, graph])  # It warns of another order.
+        array_files.row_labels([self._first, graph])  # It refuses another order.
         matrix, named = as_matrix(graph, step), f"topology({step})"
         if matrix.shape != (self.n, self.n):
             raise ConfigError(

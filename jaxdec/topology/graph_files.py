@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import csv
 import itertools
+import math
 import os
 import pathlib
 import re
@@ -49,10 +50,8 @@ _GML_MANTISSA = re.compile(r'"[^"]*"|#.*|(?<![\w.])(\d+)(?=[eE][+-]?\d+\b)')
 _ELEMENT = {"GraphML": r"<(\w+:)?{}\s", "GML": r"\b{}\s*\["}
 _OTHER_FORMATS = {"GEXF": r"<gexf\b", "Matrix Market": r"\A%+ *MatrixMarket", "Pajek": r"\A\*"}
 _KONECT = re.compile(r"% *(sym|asym|bip)\b")
-# The marks of KONECT and SNAP, and the column "Type" of Gephi.
-_DIRECTED = re.compile(
-    r"\A% *asym\b|^# *directed\b|[,;\t]\"?directed\b", re.IGNORECASE | re.MULTILINE
-)
+# The marks of KONECT and SNAP.
+_DIRECTED = re.compile(r"\A% *asym\b|^# *directed\b", re.IGNORECASE | re.MULTILINE)
 
 
 def from_file(
@@ -89,10 +88,10 @@ def from_file(
             "weighted=False to silence this warning"
         )
     for a, b, weight in graph.edges(data="weight") if weighted else ():
-        if weight is None:
+        if weight is None or weight != weight:
             raise ValueError(
-                f"{path}: the edge from {a!r} to {b!r} has no weight; name that column or "
-                "attribute weight, give each edge one, or remove weighted=True"
+                f"{path}: the edge from {a!r} to {b!r} has no weight, or several; name that column "
+                "or attribute weight, give each edge one, or remove weighted=True"
             )
     try:
         return from_networkx(graph, labels.in_order(graph), weighted=bool(weighted))
@@ -111,11 +110,12 @@ def read_graph(path: str | os.PathLike[str], directed: bool | None = None) -> nx
 
     Args:
       path: The file, which is UTF-8 or has a byte order mark. It may end in .gz, .bz2 or .xz.
-      directed: Whether the edges are one-way. By default an edge list is undirected, and the other
-        formats say which they are.
+      directed: Whether the edges are one-way. By default the file decides. An edge list is
+        undirected, unless it has the mark of SNAP, KONECT or Gephi.
 
     Returns:
-      The graph, which need not be connected. Labels that are whole numbers become integers.
+      The graph, which need not be connected. Labels that are whole numbers become integers. An
+      edge that an edge list repeats with another weight has the weight NaN.
 
     Raises:
       ValueError: If the file cannot be read, or is too large for a topology.
@@ -130,19 +130,19 @@ def read_graph(path: str | os.PathLike[str], directed: bool | None = None) -> nx
     """
     import networkx as nx
 
-    suffixes = pathlib.Path(path).suffixes
     try:
-        head = "".join(itertools.islice(text_files.lines(path, MAX_BYTES), 100))
+        head = _head(path)
         for name, mark in _OTHER_FORMATS.items():
             if re.search(mark, head):
                 raise ValueError(f"{path} has the format of {name}; save an edge list or GraphML")
-        if head.lstrip().startswith("<"):
-            graph = _marked_up(path, "GraphML")
-        elif ".gml" in suffixes or _GML_START.search(head):
-            graph = _marked_up(path, "GML")
+        if markup := _markup(path, head):
+            graph = _marked_up(path, markup)
         else:
-            graph = _edge_list(path, bool(directed), is_konect=bool(_KONECT.match(head)))
-            _warn_of_marks(path, head, directed)
+            konect = _KONECT.match(head)
+            is_one_way = _is_marked_directed(path) if directed is None else directed
+            graph = _edge_list(path, is_one_way, is_konect=bool(konect))
+            if konect and konect[1] == "bip":
+                _check_sides(path)
     except OSError as error:
         raise ValueError(f"{path} cannot be read: {error.strerror or error}") from error
     if not graph.number_of_edges():
@@ -155,17 +155,47 @@ def read_graph(path: str | os.PathLike[str], directed: bool | None = None) -> nx
     return graph if is_padded or None in numbers.values() else nx.relabel_nodes(graph, numbers)
 
 
-def _warn_of_marks(path: str | os.PathLike[str], head: str, directed: bool | None) -> None:
-    """Warns if the first lines of an edge list say that it is not a plain undirected graph."""
-    if directed is None and _DIRECTED.search(head):
-        warn(
-            f"{path} is marked as directed, but is read as undirected; set directed=True for "
-            "one-way links, or directed=False to silence this warning"
+def marked_directions(path: str | os.PathLike[str]) -> set[str]:
+    """Returns what an edge list's comments, or Gephi's column "Type", call its links.
+
+    The result has "directed" if some links are one-way. It is empty for the other formats.
+    """
+    if _markup(path, head := _head(path)):
+        return set()
+    rows = ([cell.lower() for cell in cells] for _, cells in _rows(path))
+    kinds = {"directed"} if _DIRECTED.search(head) else set()
+    if "type" in (names := next(rows, [])) and _header(names):
+        kinds |= {dict(zip(names, cells, strict=False)).get("type", "") for cells in rows}
+    return kinds
+
+
+def _head(path: str | os.PathLike[str]) -> str:
+    return "".join(itertools.islice(text_files.lines(path, MAX_BYTES), 100))
+
+
+def _markup(path: str | os.PathLike[str], head: str) -> str | None:
+    """Returns "GraphML" or "GML", or None for an edge list."""
+    if head.lstrip().startswith("<"):
+        return "GraphML"
+    return "GML" if ".gml" in pathlib.Path(path).suffixes or _GML_START.search(head) else None
+
+
+def _is_marked_directed(path: str | os.PathLike[str]) -> bool:
+    if (kinds := marked_directions(path)) >= {"directed", "undirected"}:
+        raise ValueError(
+            f"{path} has both directed and undirected edges; set directed=False, or list both "
+            "directions of the undirected ones and set directed=True"
         )
-    if (found := _KONECT.match(head)) and found[1] == "bip":
-        warn(
-            f"{path} is marked as bipartite, but equal numbers in its two columns become one node; "
-            "give each side its own names, and remove the first line"
+    return "directed" in kinds
+
+
+def _check_sides(path: str | os.PathLike[str]) -> None:
+    """Raises ValueError if a name is on both sides of a bipartite graph, which would merge them."""
+    edges = [cells for _, cells in _rows(path)]
+    if both := {cells[0] for cells in edges} & {cells[1] for cells in edges}:
+        raise ValueError(
+            f"{path} is marked as bipartite, but {min(both)!r} is in both columns; give each side "
+            "its own names, or remove the first line if equal names are one node"
         )
 
 
@@ -204,8 +234,6 @@ def _marked_up(path: str | os.PathLike[str], format_: str) -> nx.Graph:
         names = {node: str(x) for node, x in nx.get_node_attributes(graph, attribute).items()}
         if len(set(names.values())) == len(graph):
             return nx.relabel_nodes(graph, names)
-        if names:
-            warn(f"some nodes of {path} share a {attribute} or have none, so their ids label them")
     return graph
 
 
@@ -227,7 +255,7 @@ def _edge_list(path: str | os.PathLike[str], directed: bool, *, is_konect: bool)
 
     graph = nx.DiGraph() if directed else nx.Graph()
     columns: list[int] | None = None
-    messages, conflict, may_be_text = 0, "", False
+    messages, may_be_text = 0, False
     for where, cells in _rows(path):
         if columns is None:
             width = len(cells)
@@ -258,14 +286,9 @@ def _edge_list(path: str | os.PathLike[str], directed: bool, *, is_konect: bool)
         if any(weight) and (not may_be_text or _NUMBER.fullmatch(weight[0])):
             value = _weight(weight[0], where)
             if graph.edges[source, target].setdefault("weight", value) != value:
-                conflict = conflict or where
+                graph.edges[source, target]["weight"] = math.nan
         if len(graph) > MAX_DENSE_NODES or messages > MAX_MESSAGES:
             raise ValueError(f"{where}: {_TOO_LARGE}")
-    if conflict:
-        warn(
-            f"{conflict} repeats an edge with another weight, and the first one is kept; list each "
-            "edge with one weight, or set directed=True if the two directions differ"
-        )
     return graph
 
 

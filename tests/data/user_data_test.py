@@ -80,9 +80,13 @@ def test_a_dropped_column_is_noted_once():
     assert notes == ["test['name'] is not numeric, and is dropped"]
 
 
-def test_a_list_of_batches_warns_and_remains_a_list_of_examples():
-    with pytest.warns(UserWarning, match="looks like a batch.*itertools.cycle"):
-        assert len(sources.UserData([{"x": X}] * 4, None, 8).train) == 4
+def test_evident_batches_in_a_list_are_refused_and_possible_ones_warn():
+    with pytest.raises(ConfigError, match=r"looks like a batch.*itertools.cycle.*one example"):
+        sources.UserData([XY] * 4, None, 8)
+    assert len(sources.UserData([XY] * 4, None, 8, trains=False).train) == 4
+    for items, batch_size in (([{"x": X}] * 4, 8), ([XY] * 4, 2)):
+        with pytest.warns(UserWarning, match="looks like a batch.*itertools.cycle"):
+            assert len(sources.UserData(items, None, batch_size).train) == 4
 
 
 def test_an_endless_test_iterator_is_bounded(monkeypatch):

@@ -5,7 +5,6 @@ import fnmatch
 import pytest
 
 TRACED_ROUNDS = pytest.mark.filterwarnings("ignore:gossip on .* cannot overlap")
-REORDERED = pytest.mark.filterwarnings("ignore:the nodes have the order of the graph's labels")
 UNSTABLE = pytest.mark.filterwarnings("ignore:.* is unstable on .* grow by a factor")
 
 # These are prefixes of paths. `make test` runs the fast tests of the core.

@@ -64,8 +64,7 @@ def test_names_may_have_spaces_and_commas_and_numbers_are_sorted(saved):
 def test_gml_may_repeat_links_and_labels(saved):
     nodes = "".join(f'node [ id {i} label "{name}" ]\n' for i, name in enumerate("aab"))
     links = "".join(f"edge [ source {i} target 2 ]\n" for i in (0, 1, 1))
-    with pytest.warns(UserWarning, match="share a label"):
-        found = from_file(saved(f"graph [\n{nodes}{links}]"))
+    found = from_file(saved(f"graph [\n{nodes}{links}]"))
     assert (found.labels, found.messages(0)) == ((0, 1, 2), 4)
 
 
@@ -109,11 +108,11 @@ def test_weights_are_used_only_on_request(saved):
         assert from_file(path) == from_file(path, weighted=False) == from_networkx(nx.path_graph(3))
     expected = [[0.6, 0.4, 0], [0.4, 0.4, 0.2], [0, 0.2, 0.8]]  # 1 and 0.5 over 1 + 1.5.
     np.testing.assert_allclose(from_file(path, weighted=True).matrix(0), expected)
-    for content, message in (("a b\n", "has no weight"), ("a b -1\n", "the weight -1.0")):
+    refused = {"a b": "has no weight", "a b -1": "the weight -1.0", "a b 1\nb a 2": "or several"}
+    for content, message in refused.items():
         with pytest.raises(ValueError, match=message):
             from_file(saved(content), weighted=True)
-    with pytest.warns(UserWarning, match="line 2 repeats an edge with another weight"):
-        read_graph(saved("a b 1\nb a 2\n"))
+    assert from_file(saved("a b 1\nb a 2\n"), weighted=False).n == 2
 
 
 def test_a_node_of_a_directed_graph_divides_its_weight_among_its_successors(saved):
@@ -193,16 +192,21 @@ def test_text_stays_text(saved):
         ("Source,Target,Type\n1,2,{}\n", "Directed", "Undirected"),
     ],
 )
-def test_a_file_that_is_marked_as_directed_asks_for_a_choice(form, one_way, two_way, saved):
+def test_a_file_that_is_marked_as_directed_is_read_so(form, one_way, two_way, saved):
     assert not read_graph(saved(form.format(two_way))).is_directed()
     path = saved(form.format(one_way))
-    with pytest.warns(UserWarning, match="is marked as directed.*directed=True"):
-        assert not read_graph(path).is_directed()
-    assert [read_graph(path, x).is_directed() for x in (False, True)] == [False, True]
+    assert [read_graph(path, x).is_directed() for x in (None, False, True)] == [True, False, True]
+
+
+def test_only_the_column_type_marks_a_direction_and_it_must_not_mix_them(saved):
+    assert not read_graph(saved("source,target,role\nLang,Metropolis,directed\n")).is_directed()
+    with pytest.raises(ValueError, match="both directed and undirected"):
+        read_graph(saved("Source,Target,Type\n1,2,Directed\n2,3,Undirected\n"))
 
 
 def test_numbers_that_are_not_what_they_seem_are_reported(saved):
-    with pytest.warns(UserWarning, match="is marked as bipartite"):
+    assert len(read_graph(saved("% bip unweighted\n1 3\n2 3\n"))) == 3
+    with pytest.raises(ValueError, match="is marked as bipartite, but '1' is in both"):
         read_graph(saved("% bip unweighted\n1 1\n1 2\n"))
     with pytest.raises(ValueError, match="line 1 is the size line of Matrix Market"):
         read_graph(saved("2 2 1\n1 2\n", "links.mtx"))

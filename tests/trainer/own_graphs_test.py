@@ -1,5 +1,6 @@
 """`fit` and configs take the user's graph, and its nodes keep their labels."""
 
+import json
 import pickle
 
 import networkx as nx
@@ -14,9 +15,6 @@ from jaxdec.data.shards import split_by
 from jaxdec.errors import ConfigError
 from jaxdec.topology import changing
 from jaxdec.trainer import trainer
-from tests.support import marks
-
-pytestmark = marks.REORDERED
 
 SITES = ["site_2", "site_10", "site_1", "site_3"]
 VALUES = np.float32([1, 4, 16, 64])
@@ -94,16 +92,18 @@ def test_without_a_labelled_graph_the_values_label_the_nodes():
     ],
 )
 def test_numbers_match_their_text_and_unrelated_labels_are_left_alone(values, labels, expected):
-    assert split_by({"id": values}, "id").matched(labels).values == expected
+    shards = split_by({"id": values}, "id").matched(labels)
+    assert shards.values == expected
+    shards.check_order(labels)
 
 
 @pytest.mark.parametrize(
     ("labels", "message"),
     [("cbx", "no row has the label 'x'"), ("CBA", "label 'C'"), ("cb", "2 nodes for 3 values")],
 )
-def test_a_partial_match_keeps_the_sorted_order_and_warns(labels, message):
-    with pytest.warns(UserWarning, match=message):
-        assert split_by({"id": [*"abc"]}, "id").matched([*labels]).values == [*"abc"]
+def test_a_partial_match_is_refused(labels, message):
+    with pytest.raises(ConfigError, match=message):
+        fit(nx.path_graph(labels), [*"abcc"], batch_size=6)
 
 
 def test_the_plot_shows_the_labels_as_they_are():
@@ -149,14 +149,6 @@ def by_site(result, sites=SITES):
     return np.array([result.node(label=site) for site in sites])
 
 
-def test_labels_that_change_the_order_say_so(recwarn):
-    shards = split_by({"site": SITES}, "site")
-    shards.matched(sorted(SITES))
-    assert not recwarn
-    with pytest.warns(UserWarning, match=r"graph's labels, ..site_2.*result.node.label="):
-        shards.matched(SITES)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("lift", ["simulate", "mesh"])
 def test_a_function_may_list_its_nodes_in_any_order(lift):
@@ -166,26 +158,38 @@ def test_a_function_may_list_its_nodes_in_any_order(lift):
     np.testing.assert_allclose(by_site(fit(graph, steps=2, lift=lift)), PATH @ VALUES, rtol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("form", ["frame", "function", "file"])
-def test_a_table_keeps_its_order_and_warns_of_its_labels(form, tmp_path):
+def test_a_table_in_another_order_than_the_values_is_refused(form, tmp_path):
     frame = pd.DataFrame(PATH, SITES, SITES)
     frame.to_csv(path := tmp_path / "w.csv")
     forms = {"frame": frame, "function": lambda _: frame}
-    with pytest.warns(UserWarning, match="row i of a table is node i"):
-        result = fit(forms.get(form, {"name": "from_matrices", "matrices": path}))
-    expected = PATH @ VALUES[np.argsort(SITES)]
-    np.testing.assert_allclose(by_site(result, sorted(SITES)), expected, rtol=1e-6)
+    with pytest.raises(ConfigError, match="row i of a table is node i"):
+        fit(forms.get(form, {"name": "from_matrices", "matrices": path}))
 
 
-def test_graphs_that_cannot_be_put_into_one_order_warn():
+def test_graphs_that_cannot_be_put_into_one_order_are_refused():
     frames = [pd.DataFrame(PATH, order, order) for order in (SITES, sorted(SITES))]
-    with pytest.warns(UserWarning, match="labels in different orders"):
+    with pytest.raises(ConfigError, match="labels in different orders"):
         jaxdec.topology.from_matrices(frames)
-    with pytest.warns(UserWarning, match="labels in different orders"):
+    with pytest.raises(ConfigError, match="labels in different orders"):
         changing.Changing(frames.__getitem__, 4, 2, ("row",), False).digest()
-    with pytest.warns(UserWarning, match="lack labels of its first graph"):
-        changing.in_order_of(SITES, lambda _: nx.path_graph(4))(1)
+    with pytest.raises(ConfigError, match=r"topology\(1\) has no node 'site_3'"):
+        changing.in_order_of(SITES, lambda _: nx.path_graph([*SITES[:3], "site3"]))(1)
+    by_position = changing.in_order_of(SITES, lambda _: nx.path_graph(4))(1)
+    np.testing.assert_allclose(by_position.toarray(), PATH)
+
+
+@pytest.mark.slow
+def test_a_run_of_0_10_keeps_its_marked_file_undirected(file, tmp_path):
+    file.write_text("# Directed graph\n" + file.read_text() + "site_3 site_2\n")
+    first = fit({"file": str(file), "directed": False}, workdir=(folder := tmp_path / "run"))
+    saved = json.loads((folder / "config.json").read_text())
+    saved["topology"]["directed"] = None
+    del saved["jaxdec"]["tuples"]
+    (folder / "config.json").write_text(json.dumps(saved))
+    with pytest.raises(ConfigError, match=r"topology\.directed: False vs\. None"):
+        fit(str(file), workdir=folder)
+    assert fit({"file": str(file), "directed": False}, workdir=folder).summary == first.summary
 
 
 @pytest.fixture(scope="module")

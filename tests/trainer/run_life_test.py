@@ -39,13 +39,12 @@ from jaxdec.topology.redraw import Redrawn, derived_seed
 from tests.references import run_life as reference
 from tests.references.algorithms import orthogonalized
 from tests.references.run_life import TOLERANCE, Setting
-from tests.support import marks, tiny_llama
+from tests.support import tiny_llama
 from tests.support.seeds import first_seed
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.filterwarnings("ignore:the run ends at step"),
-    marks.REORDERED,
 ]
 
 KERNEL, FROZEN, TIED = ("dense", "kernel"), ("frozen", "value"), ("kernel_again",)
