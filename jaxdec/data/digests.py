@@ -1,6 +1,7 @@
 """Fingerprints of arrays and data sources, to detect changed data when a run resumes."""
 
 import hashlib
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -10,13 +11,17 @@ import numpy as np
 from jaxdec.data import indexed, streams
 from jaxdec.data.normalize import columns
 
+Digest = str | list[float]
 Description = dict[str, Any]
 
 _CHUNK = 2**16  # entries that are read at a time
+# How many examples are compared of a source that is not in memory. The number falls for large
+# examples, which take long to read.
+_ROWS, _FEWEST_ROWS, _ROWS_BYTES = 64, 16, 2**26
 _ROUNDING = 5e-6  # float32 arrays computed by other hardware or libraries differ by less
 
 
-def digest(x: np.ndarray) -> str | list[float]:
+def digest(x: np.ndarray) -> Digest:
     """Returns a fingerprint of an array, for detecting changed data.
 
     An integer array gets a SHA-256 hash. A floating-point array is summarized by a norm and two
@@ -43,7 +48,7 @@ def digest(x: np.ndarray) -> str | list[float]:
     return [float(np.sqrt(squares)), *projections.tolist()]
 
 
-def same_digest(before: str | list[float], now: str | list[float]) -> bool:
+def same_digest(before: Digest, now: Digest) -> bool:
     """Returns whether two digests are those of the same array, up to rounding.
 
     >>> x = np.linspace(0, 1, 100)
@@ -58,8 +63,8 @@ def same_digest(before: str | list[float], now: str | list[float]) -> bool:
 def describe(source: Any) -> Description:
     """Summarizes a data source, so that a resumed run can detect changes to the data.
 
-    The summary holds the source's length and the shapes of an example. For data in memory, it also
-    holds a fingerprint of each column's values.
+    The summary holds the source's length and the shapes of an example. Unless it consists of
+    batches, it also holds a fingerprint of the values in each column that is not random.
 
     Args:
       source: a dataset split with random access, a `Stream` of batches, a list of batches, or None.
@@ -75,8 +80,31 @@ def describe(source: Any) -> Description:
     return {
         "length": length,
         "shapes": _shapes(sample(source, 1)),
-        "digests": {name: digest(x) for name, x in columns(_in_memory(source)).items()},
+        "digests": _digests(source),
     }
+
+
+def pooled(parts: Sequence[Description], *, in_order: bool) -> Description:
+    """Joins the summaries of several sources, whose own digests could reveal their few examples.
+
+    With `in_order`, the result also depends on the order of the sources.
+    """
+    if not (filled := [part for part in parts if part["length"]]):
+        return describe(None)
+    names = [k for k in filled[0]["digests"] if all(k in part["digests"] for part in filled)]
+    return {
+        "length": sum(part["length"] for part in filled),
+        "shapes": filled[0]["shapes"],
+        "digests": {k: _joined([part["digests"][k] for part in filled], in_order) for k in names},
+    }
+
+
+def _joined(parts: Sequence[Digest], in_order: bool) -> Digest:
+    if hashes := [x for x in parts if isinstance(x, str)]:
+        return hashlib.sha256("".join(hashes if in_order else sorted(hashes)).encode()).hexdigest()
+    numbers = np.array(parts)
+    weights = np.random.RandomState(0).uniform(0.5, 1.5, (len(parts), 2)) if in_order else 1
+    return [float(np.linalg.norm(numbers[:, 0])), *(weights * numbers[:, 1:]).sum(0).tolist()]
 
 
 def sample(source: Any, count: int) -> Any:
@@ -113,15 +141,34 @@ def changes(name: str, before: Description, now: Description, source: Any) -> li
     ]
 
 
-def _in_memory(source: Any) -> Any:
-    """Returns the arrays of a data source that is held in memory, or None for any other source.
+def _digests(source: Any) -> dict[str, Digest]:
+    """Returns a digest of each column whose values can be compared between runs.
 
-    Other sources may apply random augmentation, so their values cannot be compared between runs.
+    A source that is not in memory may augment its examples at random. Some of them are therefore
+    read twice, and the columns that differ are left out.
     """
+    if isinstance(source, streams.Stream | list):
+        return {}
+    if isinstance(source, indexed.Arrays):
+        return _of_columns(source.tree)
+    size = sum(x.nbytes for x in jax.tree.leaves(sample(source, 1)))
     if isinstance(source, indexed.Indexed) and type(source.source) is list:
-        size = sum(x.nbytes for x in jax.tree.leaves(sample(source, 1))) * len(source)
-        return source.take(np.arange(0, len(source), 1 + size // indexed.SCANNED_BYTES))
-    return source.tree if isinstance(source, indexed.Arrays) else None
+        stride = 1 + size * len(source) // indexed.SCANNED_BYTES
+        return _of_columns(source.take(np.arange(0, len(source), stride)))
+    rows = int(np.clip(_ROWS_BYTES // max(size, 1), _FEWEST_ROWS, _ROWS))
+    first, second = (_of_spaced_examples(source, rows) for _ in range(2))
+    return {name: x for name, x in first.items() if x == second[name]}
+
+
+def _of_spaced_examples(source: Any, count: int) -> dict[str, Digest]:
+    """Digests `count` examples, which are read one by one because their shapes may differ."""
+    indices = np.linspace(0, len(source) - 1, count).astype(int)
+    examples = [source.take(index) for index in indices[:, None]]
+    return _of_columns(jax.tree.map(lambda *x: np.concatenate(x, axis=None), *examples))
+
+
+def _of_columns(batch: Any) -> dict[str, Digest]:
+    return {name: digest(x) for name, x in columns(batch).items()}
 
 
 def _shapes(batch: Any) -> dict[str, list[int]]:

@@ -1,5 +1,6 @@
 """A workdir refuses another experiment, and accepts the same one in other circumstances."""
 
+import contextlib
 import functools
 import itertools
 import json
@@ -15,6 +16,7 @@ from flax import nnx
 
 import jaxdec
 from jaxdec.data import digests
+from jaxdec.data.indexed import Indexed
 from jaxdec.errors import ConfigError, TrainingDivergedError
 from jaxdec.loop.identity import fingerprint
 from jaxdec.loop.store import Store
@@ -25,10 +27,27 @@ pytestmark = pytest.mark.slow
 
 X = np.random.default_rng(0).normal(size=(64, 4)).astype(np.float32)
 DATA = {"x": X, "y": X.sum(1), "id": np.arange(64)}
+SEEDS = itertools.count()
 
 
 def squared(params, batch):
     return ((batch["x"] @ params["w"] - batch["y"]) ** 2).mean()
+
+
+class Rows:
+    """A dataset that is read by index, and adds noise to a share of its inputs."""
+
+    def __init__(self, columns, share=0.0):
+        self.columns, self.share, self.rng = columns, share, np.random.default_rng(next(SEEDS))
+
+    def __len__(self):
+        return len(self.columns["x"])
+
+    def __getitem__(self, i):
+        row = {name: x[i] for name, x in self.columns.items()}
+        return row | {
+            "x": row["x"] + np.float32(self.rng.normal() * (self.rng.random() < self.share))
+        }
 
 
 def adamw(rate=0.01, drop=180, clip=1.0, **options):
@@ -83,6 +102,7 @@ CHANGES = {
     "targets": ({"train": DATA | {"y": -DATA["y"]}}, r"train\['y'\] \(its values"),
     "integers": ({"train": DATA | {"id": DATA["id"] % 63}}, r"train\['id'\]"),
     "list": ({"train": [{"x": x, "y": 0.0, "id": 0} for x in X]}, r"train\['y'\]"),
+    "own tests": ({"test": jaxdec.each_node(lambda _: DATA)}, r"own test \(added"),
     "length": ({"train": {k: x[:32] for k, x in DATA.items()}}, "length 64, now 32"),
     "test": ({"test": DATA}, "test"),
     "own data": ({"train": jaxdec.each_node(lambda _: DATA)}, "now each_node"),
@@ -142,6 +162,65 @@ def test_augmentation_and_the_order_of_lengths_are_accepted(tmp_path):
     assert fit(tmp_path, train=batches(3, 2)).summary == first.summary
     with pytest.raises(ConfigError, match=r"example shape \[2, 4\], now \[5, 4\]"):
         fit(tmp_path, train=batches(5))
+
+
+@pytest.mark.parametrize("share", [0.0, 0.01, 1.0])
+def test_an_indexed_dataset_is_compared_in_the_columns_that_are_not_random(share):
+    before = digests.describe(Indexed(Rows(DATA, share), "train"))
+
+    def changes(columns):
+        source = Indexed(Rows(columns, share), "train")
+        return digests.changes("train", before, digests.describe(source), source)
+
+    assert not any(changes(DATA) for _ in range(20))
+    assert changes(DATA | {"id": DATA["id"] + 1}) == ["train['id'] (its values)"]
+    assert share or changes(DATA | {"x": -X}) == ["train['x'] (its values)"]
+
+
+def test_other_indexed_data_and_own_test_sets_are_refused(tmp_path):
+    def run(train=DATA, rows=(0, 1), last=0):
+        def own(node):
+            row = {name: x[rows[node]][None] for name, x in DATA.items()}
+            return row | {"id": row["id"] + last * node}
+
+        fit(tmp_path, train=Rows(train, 1.0), test=jaxdec.each_node(own), steps=1)
+
+    run()
+    saved = json.loads((tmp_path / fingerprint.FILE).read_text())
+    numbers = np.array([x for x in jax.tree.leaves(saved) if isinstance(x, float)])
+    for y in DATA["y"][:2]:  # The digest of a node's only test example would reveal it.
+        assert not np.isclose(numbers, digests.digest(y[None])[0], rtol=1e-6).any()
+    run()
+    for change, message in (
+        ({"train": DATA | {"y": -DATA["y"]}}, r"train\['y'\]"),
+        ({"rows": (1, 0)}, r"the nodes' own test\['id'\].*own test\['x'\]"),
+        ({"last": 1}, r"the nodes' own test\['id'\] \(its values\);"),
+    ):
+        with pytest.raises(ConfigError, match=f"changed: {message}"):
+            run(**change)
+
+    del saved["own_tests"]  # Version 0.10 had neither of these.
+    saved["data"]["train"]["digests"] = {}
+    (tmp_path / fingerprint.FILE).write_text(json.dumps(saved))
+    run()
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_other_frozen_weights_are_refused_but_not_other_adapters(shards, tmp_path):
+    def run(base, adapter):
+        model = nnx.LoRALinear(4, 2, lora_rank=2, rngs=nnx.Rngs(adapter))
+        model.kernel = nnx.Linear(4, 2, rngs=nnx.Rngs(base)).kernel
+        sharded = dict(lift="mesh", mesh={"model": 2}, model_parallel="fsdp") if shards > 1 else {}
+        fit(
+            tmp_path, model=model, loss=lambda m, b: (m(b["x"]) ** 2).mean(),
+            trainable=nnx.LoRAParam, optimizer=optax.sgd(0.1), steps=1, **sharded,
+        )  # fmt: skip
+
+    run(0, 0)
+    with pytest.warns(match="other initial weights") if shards == 1 else contextlib.nullcontext():
+        run(0, 1)
+    with pytest.raises(ConfigError, match=r"changed: model \(its frozen weights"):
+        run(1, 0)
 
 
 def test_other_random_numbers_only_warn(tmp_path):

@@ -12,6 +12,7 @@ import numpy as np
 
 from jaxdec import storage
 from jaxdec._arrays import is_key
+from jaxdec._typing import PyTree
 from jaxdec.config.settings import Settings
 from jaxdec.data import digests, sources
 from jaxdec.errors import CheckpointError, ConfigError, first_few, warn
@@ -67,6 +68,9 @@ def check(run: Run, folder: storage.Path, store: _Disks, *, finished: bool) -> N
     has_many_disks = processes.any(store.is_owner and not processes.is_first)
     own = _describe_data(run.settings, folder, local, before, has_many_disks)
     reports = processes.gather(json.dumps(own))
+    own_tests = _describe_own_tests(run)
+    # No single process has the initial weights of a sharded model.
+    of_shards = _frozen_digest(run.program) if run.program.model_shards > 1 else None
 
     train = next(iter(local.values()))
     now: Fingerprint = {"nodes": run.settings.nodes, "data": {}}  # Only process 0 fills this in.
@@ -77,7 +81,8 @@ def check(run: Run, folder: storage.Path, store: _Disks, *, finished: bool) -> N
         for described, changed in map(json.loads, reports):
             now["data"] |= described
             changes += changed
-        now.update(_describe_model(run.program), keeps_assignments=True)
+        now.update(_describe_model(run.program, of_shards), keeps_assignments=True)
+        now["own_tests"] = own_tests
         if run.settings.graphs is not None:
             now["graphs"] = run.settings.graphs.digest()
             if before and before["nodes"] == now["nodes"] and before["graphs"] != now["graphs"]:
@@ -89,10 +94,16 @@ def check(run: Run, folder: storage.Path, store: _Disks, *, finished: bool) -> N
             examples = digests.sample(train, _SAMPLED_EXAMPLES)
             batch = probes.scaled_like(probes.synthetic_batch(run.program), examples)
             return batch if run.settings.check_workdir else _comparable_batch(batch, folder)
-        _refuse(folder, changes + _model_changes(before, now))
+        _refuse(folder, changes + _own_test_changes(before, now) + _model_changes(before, now))
         return before["batch"]
 
     batch = processes.on_first(describe, ConfigError)
+    may_differ = before is not None and run.settings.restore is None
+    has_other_weights = may_differ and processes.on_first(
+        lambda: _differ(before and before["weights"], now["weights"]), ConfigError
+    )
+    if has_other_weights:
+        _check_frozen(run, folder)
     probe_loss = functools.cache(lambda: _probe_loss(run, train, batch, folder, before))
     if run.program.model_shards > 1 and not run.settings.is_one_node:
         probe_loss()  # It runs on the mesh, so all processes take part.
@@ -103,20 +114,14 @@ def check(run: Run, folder: storage.Path, store: _Disks, *, finished: bool) -> N
         now.update(batch=batch, software=_software(), hardware=probes.hardware(run.program))
         if before is not None:
             _refuse(folder, _probe_changes(before, now))
-            weights = before["weights"], now["weights"]
-            if (
-                run.settings.restore is None
-                and None not in weights
-                and not digests.same_digest(*weights)
-            ):
-                warn(f"{folder} began with other initial weights; its saved weights are used")
+        if has_other_weights:  # A script whose weights have no seed must be able to resume.
+            warn(f"{folder} began with other initial weights; its saved weights are used")
         if finished:
             return None
         if before is not None and before["nodes"] == now["nodes"]:
             return json.dumps(before)
-        return json.dumps(
-            (before or now) | {k: now[k] for k in ("nodes", "data", "graphs") if k in now}
-        )
+        resized = {k: now[k] for k in ("nodes", "data", "own_tests", "graphs") if k in now}
+        return json.dumps((before or now) | resized)
 
     _write(folder, store, processes.on_first(decide, ConfigError))
 
@@ -125,6 +130,8 @@ def scores_differ(before: Fingerprint, now: Fingerprint) -> bool:
     """Returns whether the test data or the loss have changed by more than rounding."""
     if "data" not in before or before == now:
         return False
+    if _own_test_changes(before, now):
+        return True
     old, new = ({k: x for k, x in f["data"].items() if k.startswith("test")} for f in (before, now))
     if old.keys() != new.keys() or any(digests.changes(k, old[k], new[k], None) for k in old):
         return True
@@ -255,17 +262,73 @@ def _describe_data(
     return described, changes
 
 
-def _describe_model(program: Program) -> Fingerprint:
+def _describe_own_tests(run: Run) -> dict[str, digests.Description]:
+    """Summarizes each test set of which every node has its own part. All processes call it."""
+    dataset, nodes, found = run.data.dataset, run.data.own_nodes, {}
+    if not isinstance(dataset, sources.UserData):
+        return {}
+    in_order = run.settings.traits.is_one_program  # Hosts with their own data may swap places.
+    for name in dataset.own_test_sets:
+        own = [(node, digests.describe(dataset.test_of(name, node))) for node in nodes]
+        everyone = map(json.loads, run.processes.gather(json.dumps(own)))
+        parts = dict(part for each in everyone for part in each)
+        found[sources.label_of_test(name)] = digests.pooled(
+            [parts[i] for i in sorted(parts)], in_order=in_order
+        )
+    return found
+
+
+def _own_test_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
+    if "own_tests" not in before or before["nodes"] != now["nodes"]:
+        return []
+    old, new = before["own_tests"], now["own_tests"]
+    if renamed := sorted(old.keys() ^ new.keys()):
+        return [f"the nodes' own {name} (added or removed)" for name in renamed]
+    return [x for k in old for x in digests.changes(f"the nodes' own {k}", old[k], new[k], None)]
+
+
+def _describe_model(program: Program, of_shards: digests.Digest | None) -> Fingerprint:
     shapes = [list(x.shape) for x in jax.tree.leaves(program.model.params)]
-    if program.model_shards > 1:  # No single process has the initial weights.
-        return {"parameters": shapes, "weights": None}
-    weights = jax.tree.leaves((program.model.params, program.model.frozen))
-    numeric = (x for x in weights if not is_key(x))
-    some = [np.asarray(x).flat[:: 1 + x.size // _SAMPLED_WEIGHTS].real for x in numeric]
-    return {
-        "parameters": shapes,
-        "weights": digests.digest(np.concatenate([x.astype(float) for x in some])),
-    }
+    if program.model_shards > 1:
+        return {"parameters": shapes, "weights": of_shards}
+    weights = _numeric((program.model.params, program.model.frozen))
+    return {"parameters": shapes, "weights": _digest([_some(np.asarray(x)) for x in weights])}
+
+
+def _check_frozen(run: Run, folder: storage.Path) -> None:
+    """Refuses frozen weights that differ from those in `folder`. All processes call it."""
+    given, saved = (_frozen_digest(x.program) for x in (run, frozen.restored(run, folder)))
+    changes = ["model (its frozen weights)"] if _differ(saved, given) else []
+    run.processes.on_first(lambda: _refuse(folder, changes), ConfigError)
+
+
+def _frozen_digest(program: Program) -> digests.Digest | None:
+    """Returns the digest of the frozen weights, if any. With shards, all processes call it."""
+    if not (weights := _numeric(program.model.frozen)):
+        return None
+    if program.model_shards == 1:
+        return _digest([_some(np.asarray(x)) for x in weights])
+    gather = jax.jit(lambda xs: list(map(_some, xs)), out_shardings=program.placement.replicated)
+    return _digest(jax.device_get(gather(weights)))
+
+
+def _numeric(weights: PyTree) -> list[Any]:
+    return [x for x in jax.tree.leaves(weights) if not is_key(x)]
+
+
+def _some(x: Any) -> Any:
+    """Returns evenly spaced entries of an array, without flattening it."""
+    chosen = np.arange(0, x.size, 1 + x.size // _SAMPLED_WEIGHTS)
+    return x[np.unravel_index(chosen, x.shape)] if x.ndim and x.size else x.ravel()
+
+
+def _digest(samples: list[np.ndarray]) -> digests.Digest:
+    return digests.digest(np.concatenate([x.real.astype(float) for x in samples]))
+
+
+def _differ(before: Any, now: Any) -> bool:
+    """Returns whether two digests are known, and differ."""
+    return None not in (before, now) and not digests.same_digest(before, now)
 
 
 def _model_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
@@ -337,6 +400,4 @@ def _probe_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
             )
         elif found.change:
             changes.append(f"{name} ({found.change})")
-        elif not found.finite[1]:
-            warn(f"the {name} is not finite on synthetic inputs, so a change would go unnoticed")
     return changes
