@@ -23,7 +23,7 @@ def said(f, *args, **kwargs):
 
 def simulated(steps_per_transfer, steps=2 * FIRST_STEPS, nodes=4, **asynchronous):
     config = default.get_config()
-    config.update(nodes=nodes, steps=steps, asynchronous=asynchronous)
+    config.update(engine="async", nodes=nodes, steps=steps, asynchronous=asynchronous)
     config.update(algorithm={"name": "dsgd"}, topology={"name": "complete_bipartite"})
     config.clock.update(seconds=1.0, bandwidth=1e9, model_bytes=steps_per_transfer * 1e9)
     return said(timed, config)
