@@ -251,3 +251,35 @@ def test_a_sweep_gives_the_simulated_table_and_repeats_no_run(
         for name in ("train/loss", "eval/loss", "eval/accuracy", "consensus_distance"):
             assert ours[name] == pytest.approx(theirs[name], rel=1e-4)
         assert f"{ours['eval/loss']:.4g}" in again.stderr
+
+
+# Stands in for Python, and for the job script of mpirun. Its save outlasts the test.
+SLOW_SAVE = """#!/bin/bash
+if [[ $* == *--print=mpirun ]]; then exec cat "$0"; fi
+trap '' TERM USR1
+touch "saving-$SLURM_JOB_ID"
+sleep 300
+"""
+
+
+@pytest.mark.weekly(reason="it waits for Slurm to notice the time limit")
+@pytest.mark.release
+def test_a_job_whose_save_overruns_the_time_limit_is_requeued(tmp_path):
+    (python := tmp_path / "python").write_text(SLOW_SAVE)
+    python.chmod(0o755)
+    with Cluster(size=3, shared=[tmp_path]) as cluster:
+        slurm.start(cluster)
+        cluster.environment |= {"PYTHON": str(python), "JAXDEC_HUB": "unused"}
+        jobs = {}
+        for engine in ("spmd", "host", "peers"):
+            file = job_files.render_shaped("slurm", job_files.Shape(1, 1, 1, engine), ["x.py"])
+            (tmp_path / engine).write_text(file)
+            jobs[engine] = number = _submit(cluster, tmp_path, f"sbatch {engine}")
+            until((tmp_path / f"saving-{number}").exists)
+            cluster.head.run("scontrol", "update", f"JobId={number}", "EndTime=now+2")
+
+        def restarts():
+            time.sleep(1)
+            return {engine: slurm.job(cluster, x)["Restarts"] for engine, x in jobs.items()}
+
+        until(lambda: set(restarts().values()) == {"1"})

@@ -31,9 +31,11 @@ export JAXDEC_JOB_TOKEN
 
 # When a task fails, the others name it and exit by themselves.
 # Some sites would bind a task to one core, or drop variables such as WANDB_MODE.
-srun --kill-on-bad-exit=0 --cpu-bind=none --export=ALL --label "${PYTHON:-python}" "$@"
+srun --kill-on-bad-exit=0 --cpu-bind=none --export=ALL --label "${PYTHON:-python}" "$@" &
+trap : TERM # At the time limit, this ends the wait for a late save, and the job is still requeued.
+wait $!
 code=$?
-# 75: preempted, or a task was late. 143: SIGTERM arrived while Python was still starting.
+# 75: preempted, or a task was late. 143: SIGTERM arrived before Python had started, or had saved.
 if ((code == 75 || code == 143)) && ((${SLURM_RESTART_COUNT:-0} < ${MAX_RESTARTS:-100})); then
   # A requeue would also revive a job that has been cancelled.
   case $(scontrol show job "$SLURM_JOB_ID") in

@@ -44,16 +44,20 @@ trap 'rm -f "$hosts"' EXIT
 scontrol show hostnames >"$hosts"
 MIN_HOSTS='' PER_HOST=$SLURM_NTASKS_PER_NODE \
   python3 -c "$shield" bash -c "$script" mpirun.sh "$hosts" "$@" 3>&- &
-job=$!
+job=$! code=
 while kill -0 "$job"; do
   sleep 0.2
   if ((pending)); then
     pending=0
     kill -USR1 "$job"
+    # At the time limit, Slurm would kill this script while it waits for a late save.
+    if [[ $(scontrol show job "$SLURM_JOB_ID") == *Reason=TimeLimit* ]]; then code=75 && break; fi
   fi
 done 2>/dev/null
-wait "$job"
-code=$?
+if [[ -z $code ]]; then
+  wait "$job"
+  code=$?
+fi
 exec 3>&-
 wait "$listener" 2>/dev/null
 # 75: preempted, or a task was late. 138 or 143: the signal arrived while the job was still starting.

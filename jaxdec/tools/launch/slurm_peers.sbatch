@@ -35,9 +35,11 @@ export JAXDEC_MIN_PEERS=${JAXDEC_MIN_PEERS:-$SLURM_NTASKS}
 # Some sites would bind a task to one core, or drop variables such as WANDB_MODE.
 # shellcheck disable=SC2016
 srun --kill-on-bad-exit=0 --cpu-bind=none --export=ALL --label \
-  sh -c 'JAXDEC_PROCESS=$SLURM_PROCID exec "$@"' sh "${PYTHON:-python}" "$@"
+  sh -c 'JAXDEC_PROCESS=$SLURM_PROCID exec "$@"' sh "${PYTHON:-python}" "$@" &
+trap : TERM # At the time limit, this ends the wait for a late save, and the job is still requeued.
+wait $!
 code=$?
-# 75: preempted, or a task was late. 143: SIGTERM arrived while Python was still starting.
+# 75: preempted, or a task was late. 143: SIGTERM arrived before Python had started, or had saved.
 if ((code == 75 || code == 143)) && ((${SLURM_RESTART_COUNT:-0} < ${MAX_RESTARTS:-100})); then
   # A requeue would also revive a job that has been cancelled.
   case $(scontrol show job "$SLURM_JOB_ID") in
