@@ -1,4 +1,4 @@
-"""Fashion-MNIST on eight nodes, with accumulated Adam on the one-peer exponential graph.
+"""Fashion-MNIST on eight nodes, with decentralized Adam on the one-peer exponential graph.
 
 Claim: no published result is reproduced; this is the smallest recipe with real photographs.
 Run: jaxdec train --config=fashion_mnist --workdir=DIR

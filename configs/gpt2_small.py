@@ -26,6 +26,7 @@ from ml_collections import ConfigDict
 
 import jaxdec
 from jaxdec.recipes import _derived, _tiny
+from jaxdec.recipes.default import DECENTRALIZED_ADAM
 
 VARIANTS = ("fast", "ethernet", "workstations")
 
@@ -100,7 +101,7 @@ def get_config(variant: str = "") -> ConfigDict:
 
 
 def sweep(add, variant=""):
-    """Compares accumulated AdamW with all-reduce, with three seeds each."""
+    """Compares accumulated and decentralized AdamW with all-reduce, with three seeds each."""
     allreduce = {
         "algorithm.name": "allreduce",
         "algorithm.optimizer": "adamw",
@@ -109,4 +110,6 @@ def sweep(add, variant=""):
     }
     for seed in _tiny.seeds(variant):
         add(seed=seed)
+        if variant not in VARIANTS:  # Those have no accumulation.
+            add(**DECENTRALIZED_ADAM, **{"algorithm.window": None}, seed=seed)
         add(**allreduce, seed=seed)

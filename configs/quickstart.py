@@ -5,8 +5,7 @@ Expect: 98.56 ± 0.13 % test accuracy (standard error over seeds 0 to 5), in und
 CPU cores. The hyperparameters were chosen on the same test images.
 
 Select another algorithm with --config.algorithm.name=NAME. SGD-based algorithms need about
---config.algorithm.learning_rate=0.1. The baseline allreduce needs
---config.algorithm.optimizer=adamw.
+--config.algorithm.learning_rate=0.1. The baseline is --config.algorithm.name=allreduce.
 """
 
 from ml_collections import ConfigDict
@@ -18,6 +17,7 @@ def get_config() -> ConfigDict:
     config = jaxdec.default_config()
     config.steps = 600
     config.batch_size = 128
+    config.algorithm.name = "accumulated_adamw"
     config.algorithm.learning_rate = 3e-3
     config.algorithm.weight_decay = 0.01
     config.schedule.name = "cosine"

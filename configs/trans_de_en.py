@@ -3,8 +3,9 @@
 Claim: no published result is reproduced; this is the smallest recipe with beam search and BLEU.
 Run: jaxdec train --config=trans_de_en --workdir=DIR
      data: jaxdec data prepare trans_de_en
-Expect: with batches of 1,024 tokens, a test loss of 3.78 nats per token and a BLEU below one after
-    four CPU minutes (measured, 3 seeds: experiments/trans_de_en). The default batch was not run.
+Expect: with batches of 1,024 tokens and a cosine decay from a rate of 0.008, a test loss of 3.72
+    nats per token and a BLEU below one after four CPU minutes (measured, 3 seeds:
+    experiments/trans_de_en). The default batch was not run.
 Hardware: any; 2 CPU cores simulate the nodes.
 """
 

@@ -76,7 +76,7 @@ def check_algorithm(
         problem = _Problem(keywords.tolerant(tx), topology, params)
         args, longest = problem.keywords_and_period()
         if keywords.STEP not in args:
-            keywords.warn_of_default_step(tx)
+            keywords.check_default_step(tx)
         steps = max(_STEPS, 2 * longest) if steps is None else steps
         expected = problem.expected(recursion, steps, hyperparameters)
         for mode in modes:

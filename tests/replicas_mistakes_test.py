@@ -135,7 +135,7 @@ def test_a_frozen_base_is_reported_and_is_not_sent_after_the_advice():
     ids=["mean_gradients", "scale_by_node_adam"],
 )
 def test_a_leftover_of_another_method_is_reported(leftover, advice):
-    with pytest.warns(UserWarning, match=advice):
+    with pytest.raises((UserWarning, ValueError), match=advice):
         delayed(optax.chain(leftover, SGD)).init(START)
     leftover.init(START)
     delayed(optax.chain(optax.scale_by_adam(), SGD)).init(START)

@@ -19,6 +19,7 @@ def by_rule(nodes: int) -> float:
 def get_config() -> ConfigDict:
     """Returns the config of a one-block GPT with a global batch of 32 sequences of 32 bytes."""
     config = stdlib_gpt.get_config()
+    config.algorithm.name = "accumulated_adamw"
     config.batch_size = 32
     config.steps = 2000
     config.data.context = 32

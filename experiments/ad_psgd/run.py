@@ -70,6 +70,7 @@ IMAGES, TARGET = 60_000, 0.86
 def get_config() -> ConfigDict:
     """Returns a config with ResNet-50's gradient time and model size, on 10 Gb/s links."""
     config = default.get_config()
+    config.algorithm.name = "dmsgd"
     config.clock.seconds, config.clock.spread = 0.2, 0.1
     config.clock.model_bytes = 102.2e6
     config.clock.bandwidth, config.clock.latency = 1.25e9, 1e-4

@@ -10,6 +10,7 @@ import itertools
 import pathlib
 
 from matplotlib.figure import Figure
+from ml_collections import ConfigDict
 
 from configs import default, fashion_mnist
 from experiments.study import Cell, Outcome, Study, markdown, mean_and_error, plot_means, report
@@ -18,9 +19,17 @@ HERE = pathlib.Path(__file__).parent
 
 CNN_RATES = (7.5e-4, 1.5e-3, 3e-3, 6e-3, 1.2e-2, 2.4e-2, 4.8e-2)
 
+
+def get_config() -> ConfigDict:
+    """Returns the recipe with accumulated Adam."""
+    config = fashion_mnist.get_config()
+    config.algorithm.name = "accumulated_adamw"
+    return config
+
+
 cnn = Study(
     HERE,
-    fashion_mnist.get_config,
+    get_config,
     {
         "accumulated Adam, one-peer exponential": Cell({}, CNN_RATES),
         "allreduce Adam": Cell(default.ALLREDUCE_ADAM, CNN_RATES),
@@ -62,7 +71,7 @@ def _cell(method: str, topology: str, alpha: float | None) -> Cell:
 
 unequal = Study(
     HERE,
-    fashion_mnist.get_config,
+    get_config,
     {
         f"{method} {topology} {alpha}": _cell(method, topology, alpha)
         for method, topology, alpha in itertools.product(METHODS, TOPOLOGIES, ALPHAS)

@@ -31,7 +31,7 @@ FOLDER, RESULTS = pathlib.Path(__file__).parent, "mpi.jsonl"
 NODES, WIDTH, STEPS = (2, 4, 8), 1000, 10
 MODEL_BYTES = 4 * stages.LAYERS * WIDTH**2
 RUNS: dict[str, dict[str, Any]] = {
-    "host": {"engine": "host"},
+    "host": {"engine": "host", "optimizer": stages.ALGORITHM},
     "host, optax.adamw": {"engine": "host", "optimizer": optax.adamw(1e-3)},
 }
 

@@ -22,6 +22,7 @@ from jaxdec.tools.export import export
 from jaxdec.workdir import stored
 from jaxdec.workdir.checkpoint import Checkpoints
 
+ALGORITHM = "accumulated_adamw"
 LAYERS, WARM_UP_WIDTH, REPEATS = 15, 8, 15
 Measure = Callable[[str], contextlib.AbstractContextManager[None]]
 
@@ -71,7 +72,8 @@ def measured(folder: pathlib.Path, nodes: int, width: int, stage: str) -> Iterat
 def train(folder: pathlib.Path, nodes: int, width: int, _: Measure) -> None:
     """Writes the workdir that `read` uses."""
     model, fields = functools.partial(make_model, width), {"steps": 1, "batch_size": 2 * nodes}
-    jaxdec.fit(model, loss, train=examples(width), nodes=nodes, workdir=folder / "run", **fields)
+    fields |= {"nodes": nodes, "optimizer": ALGORITHM}
+    jaxdec.fit(model, loss, train=examples(width), workdir=folder / "run", **fields)
 
 
 def read(folder: pathlib.Path, nodes: int, width: int, measure: Measure) -> None:
@@ -93,7 +95,7 @@ def job(folder: pathlib.Path, nodes: int, width: int, measure: Measure) -> None:
     """Runs the stages around training in one process of a job, which holds one FSDP node."""
     config, x = jaxdec.default_config(), examples(width)
     config.nodes, config.mesh.model, config.batch_size = nodes, 2, 2 * nodes
-    config.eval_batch, config.task.file = 32, OBJECTS
+    config.eval_batch, config.task.file, config.algorithm.name = 32, OBJECTS, ALGORITHM
     run = build(config, jaxdec.Task(functools.partial(make_model, width), loss, x, x))
     with measure("FSDP initialization"):
         state = jax.block_until_ready(run.program.initial_state())

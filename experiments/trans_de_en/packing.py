@@ -37,7 +37,7 @@ RUNS = {"unpacked": "batch_size=1472", "packed": "batch_size=1024 data.pack=128"
 
 def measure(name: str, seed: int) -> dict[str, Any]:
     """Trains in a new process without a compilation cache, and returns the run's record."""
-    fields = f"{COMMON} {RUNS[name]} seed={seed}".split()
+    fields = f"algorithm.name=accumulated_adamw {COMMON} {RUNS[name]} seed={seed}".split()
     command = [sys.executable, "-m", "jaxdec", "train", "--config=trans_de_en"]
     command += [f"--config.{field}" for field in fields]
     env = os.environ | {"JAX_ENABLE_COMPILATION_CACHE": "false"}

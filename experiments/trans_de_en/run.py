@@ -20,6 +20,7 @@ RATES = (2e-3, 4e-3, 8e-3)
 def get_config() -> ConfigDict:
     """Returns the recipe with smaller batches, so that a run takes about four minutes."""
     config = trans_de_en.get_config()
+    config.algorithm.name = "accumulated_adamw"
     config.batch_size = 1024
     config.schedule.name = "cosine"
     return config

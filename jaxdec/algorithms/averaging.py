@@ -8,6 +8,7 @@ import optax
 from jax import lax
 
 from jaxdec.algorithms import blocks
+from jaxdec.errors import warn
 from jaxdec.gossip import (
     Gossip,
     all_reduce_bytes,
@@ -69,7 +70,8 @@ def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
     tx = _with_feedback(gossip) if gossip.few_bits == 4 else summed(gossip)
 
     def init_fn(params: optax.Params) -> optax.OptState:
-        blocks.warn_if_inside_delay("mean_gradients", "it only adds traffic", "remove it")
+        if blocks.inside_delay.value:
+            warn("mean_gradients inside delayed_allreduce only adds traffic; remove it")
         return tx.init(params)
 
     return optax.GradientTransformationExtraArgs(init_fn, tx.update)

@@ -8,7 +8,6 @@ import jax.numpy as jnp
 import optax
 
 from jaxdec._typing import PyTree
-from jaxdec.errors import warn
 from jaxdec.gossip import Gossip, stack_inspection, stacked, wire
 from jaxdec.xla import replicated
 
@@ -16,15 +15,6 @@ Decay = Literal["all", "matrices"]
 Order = Literal["awc", "atc"]
 
 inside_delay = jax.make_user_context(False)  # Set while `delayed_allreduce` calls the inner `init`.
-
-
-def warn_if_inside_delay(name: str, consequence: str, remedy: str) -> None:
-    """Warns from the `init` of a transform that does not expect averaged gradients."""
-    if inside_delay.value:
-        warn(
-            f"{name} is inside delayed_allreduce, which has already averaged the gradients, so "
-            f"{consequence}; {remedy}"
-        )
 
 
 def check_order(order: Order) -> None:

@@ -2,7 +2,7 @@
 
 A transform in `optax.chain` does not show its signature. The caller therefore tries `CHOICES` in
 order, and keeps the first with which the update can be traced. A keyword with a default is thus
-left alone, and `warn_of_default_step` says so for a `step` that looks like a count.
+left alone, and `check_default_step` refuses that for a `step` that looks like a count.
 """
 
 import functools
@@ -16,7 +16,7 @@ from typing import Any
 import jax
 import optax
 
-from jaxdec.errors import warn
+from jaxdec.errors import ConfigError
 
 STEP = "step"
 _OF_LOSS = ((), ("value",), ("value", "grad", "value_fn"))
@@ -52,8 +52,8 @@ def tolerant(optimizer: Any) -> optax.GradientTransformationExtraArgs:
     return optax.GradientTransformationExtraArgs(optimizer.init, update)
 
 
-def warn_of_default_step(tx: optax.GradientTransformation) -> None:
-    """Warns of each update in `tx` that has a default for `step`, unless that is a step size."""
+def check_default_step(tx: optax.GradientTransformation) -> None:
+    """Refuses an update in `tx` that has a default for `step`, unless that is a step size."""
     for function in _functions(tx.update, set()):
         parameters = inspect.signature(function, follow_wrapped=False).parameters
         if STEP not in list(parameters)[2:]:  # An update begins with the gradient and the state.
@@ -61,9 +61,9 @@ def warn_of_default_step(tx: optax.GradientTransformation) -> None:
         default = parameters[STEP].default
         is_zero = isinstance(default, float) and default == 0
         if is_zero or isinstance(default, numbers.Integral | None):
-            warn(
-                f"{function.__qualname__} has the default step={default!r}, which it keeps in "
-                "every step; remove the default to get the run's step"
+            raise ConfigError(
+                f"{function.__qualname__} has the default step={default!r}, which it would keep "
+                "in every step; remove the default to get the run's step"
             )
 
 

@@ -16,6 +16,7 @@ from jax.typing import DTypeLike
 
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import blocks
+from jaxdec.errors import ConfigError
 from jaxdec.gossip import wire
 
 RAMP_STEPS = 1000  # Early gradients are mostly signal, for which the full factor is too large.
@@ -105,11 +106,11 @@ def scale_by_node_adam(
         return nodes * (1 - own.b2**steps) / (1 - b2**steps)
 
     def init_fn(params: optax.Params) -> optax.OptState:
-        if nodes > 1:
-            blocks.warn_if_inside_delay(
-                "scale_by_node_adam",
-                f"its steps become {own.factor:.3g} times too large",
-                "use optax.scale_by_adam, and all-reduce's clipping norm",
+        if nodes > 1 and blocks.inside_delay.value:
+            raise ConfigError(
+                "scale_by_node_adam is inside delayed_allreduce, which has already averaged the "
+                f"gradients, so its steps would be {own.factor:.3g} times too large; use "
+                "optax.scale_by_adam, and all-reduce's clipping norm"
             )
         state: Any = adam.init(params)
         return state._replace(nu=jax.tree.map(_wide, state.nu))

@@ -236,7 +236,7 @@ FIELDS: dict[str, tuple[object, str]] = {
         "accept them, and None selects the algorithm's default.",
     ),
     "algorithm.name": (
-        "accumulated_adamw",
+        "decentralized_adamw",
         "Name of the algorithm, such as 'dsgd'. An unknown name lists the choices.",
     ),
     "algorithm.learning_rate": (1e-3, "Peak learning rate γ of the schedule."),
@@ -546,7 +546,7 @@ FIELDS: dict[str, tuple[object, str]] = {
     "recalibrate_batches": (
         0,
         "Global training batches on which the mean model recomputes its batch statistics. "
-        "With 0, it uses the mean of the nodes' statistics.",
+        "With 0, it uses the mean of the nodes' statistics, or 10 batches if nodes are absent.",
     ),
     "checkpoint_every": (
         500,

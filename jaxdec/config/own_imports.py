@@ -6,7 +6,7 @@ import os
 import pathlib
 import sys
 
-from jaxdec.errors import warn
+from jaxdec.errors import ConfigError
 
 _appended: set[str] = set()  # The folders of config files that `allow` has put on `sys.path`.
 is_command = False  # The command line sets this.
@@ -41,8 +41,8 @@ def allow(config_file: str | os.PathLike[str]) -> None:
     sys.path[:] = [each for each in sys.path if each not in earlier] + earlier
 
 
-def warn_of_other_folders(config_file: str, source: str) -> None:
-    """Warns if a config imports the user's module of another folder in place of its own."""
+def check_folders(config_file: str, source: str) -> None:
+    """Refuses a config that imports the user's module of another folder in place of its own."""
     folder = _folder(config_file)
     for name in sorted(_imported(source, folder)):
         if (found := _found_in(name)) in (None, folder):
@@ -50,7 +50,7 @@ def warn_of_other_folders(config_file: str, source: str) -> None:
         is_hidden = os.path.isfile(f"{folder}/{name}.py")
         is_hidden |= os.path.isfile(f"{folder}/{name}/__init__.py")
         if found in _appended or (is_hidden and not _is_installed(name, found)):
-            warn(
+            raise ConfigError(
                 f"{config_file} gets the module {name!r} from {found}, and not from its own "
                 f"folder; rename one of the modules, or run in a new process in {folder}"
             )

@@ -48,10 +48,11 @@ def warn_if_shared(config: ConfigDict, runs: str) -> None:
         )
 
 
-def warn_of_dead_links(graph: Topology) -> None:
-    """Warns if some links fail in every round of a repeating pattern."""
+def check_links(graph: Topology) -> None:
+    """Refuses a graph some of whose links fail in every round of a repeating pattern."""
     if graph.dead_links:
-        errors.warn(
+        raise errors.ConfigError(
             f"{graph.dead_links} of the links of {graph.name} never work, because the failures "
-            "repeat; set topology.drop_probability with topology.redraw='step', or raise the period"
+            "repeat; set topology.drop_probability with topology.redraw='step', raise the period, "
+            "or set config.allow_unstable=True to keep them"
         )

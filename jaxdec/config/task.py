@@ -249,7 +249,7 @@ def execute(path: str, source: str, name: str | None = None) -> types.ModuleType
     own_imports.allow_current_folder()
     if path != _UNNAMED:
         own_imports.allow(path)
-        own_imports.warn_of_other_folders(path, source)
+        own_imports.check_folders(path, source)
     module = types.ModuleType(name or pathlib.Path(path).stem)
     module.__file__ = str(pathlib.Path(path).absolute())
     try:

@@ -404,13 +404,6 @@ def _check_options(settings: Settings) -> None:
     if not settings.algorithm.is_custom:
         settings.algorithm.make(gossip, settings.schedule)
     communication.compiler_options(settings)
-    config = settings.config
-    has_decayed = config.schedule.name in ("cosine", "linear") and not config.schedule.end
-    if config.algorithm.rescale_momentum and config.restore and has_decayed:
-        errors.warn(
-            "algorithm.rescale_momentum=True can diverge if the restored run's learning rate had "
-            "decayed to almost 0; if so, restore an earlier checkpoint"
-        )
 
 
 def _check_local_steps(config: ConfigDict, settings: Settings) -> None:

@@ -192,7 +192,7 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
     if is_first:
         _warn_if_never_exchanged(settings, settings.steps)
         _warn_if_unstable(settings)
-        ignored.warn(settings)
+        ignored.warn(settings.config)
         if store.source is not None and position is not None:
             _warn_if_position_is_lost(settings, position)
     # Steps before a restore or a resize may have sent more or fewer bytes than this run's.

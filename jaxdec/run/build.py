@@ -13,6 +13,7 @@ from ml_collections import ConfigDict
 from jaxdec import data, nodes
 from jaxdec._typing import PyTree
 from jaxdec.config import communication, factories, sharing, validate
+from jaxdec.config.completion import changed, frozen
 from jaxdec.config.settings import BuiltinData, Settings, resolve, resolve_data
 from jaxdec.config.task import Task, load
 from jaxdec.console import screen
@@ -23,6 +24,7 @@ from jaxdec.distributed.placement import REPLICATED, Placement
 from jaxdec.errors import ConfigError, warn
 from jaxdec.gossip import Gossip
 from jaxdec.models import blocks, builders, sharding
+from jaxdec.models.adapters.base import by_name
 from jaxdec.models.gpt import Gpt
 from jaxdec.models.node_mesh import has_stacked
 from jaxdec.models.pure import Pure, with_master_weights
@@ -42,6 +44,8 @@ from jaxdec.run.tasks.builtin import make_task
 from jaxdec.run.tasks.objective import WEIGHT, Objective, objective
 from jaxdec.run.tasks.used_columns import columns_read
 from jaxdec.topology import isolated
+
+RECALIBRATE_BATCHES = 10  # If nodes are absent, and the config sets none.
 
 
 def build(
@@ -138,12 +142,22 @@ def build(
             has_infinite = initializes_infinite(made.pure, placement, specs)
             made = dataclasses.replace(made, has_infinite=has_infinite)
     settings = settings.for_model(assigns=bool(made.assigned), has_infinite=made.has_infinite)
+    if trains and settings.participation < 1:
+        settings = _recalibrating(settings, made, dataset)
+        config = settings.config
     gossip = _gossip(settings, made, placement, specs)
     if like is not None and _without_seed(like.config) == _without_seed(settings.config):
         algorithm = dataclasses.replace(like.program.algorithm, settings=settings)
     else:
         like = None
         algorithm = make_algorithm(settings, optimizer, made, gossip, outer, shapes)
+    if optimizer is not None and _searches_from_mixed_weights(algorithm):
+        options = {**settings.algorithm.options, "order": "atc"}
+        named = dataclasses.replace(settings.algorithm, options=options)
+        settings = dataclasses.replace(settings, algorithm=named)
+        gossip = _gossip(settings, made, placement, specs)
+        after_search = functools.partial(optimizer, order="atc")  # type: ignore[call-arg]
+        algorithm = make_algorithm(settings, after_search, made, gossip, outer, shapes)
     run_data = RunData(settings, dataset, parts, placement, processes)
     program = Program(
         settings,
@@ -176,6 +190,29 @@ def build(
         # The step, the evaluation and the result then share one copy.
         return run.with_frozen(Placement(1).replicate(run.program.model.frozen))
     return _with_placed_frozen(run, frozen_specs) if defers and not abstract else run
+
+
+def _searches_from_mixed_weights(algorithm: Algorithm) -> bool:
+    """Returns whether the default order would start a line search where no gradient was taken."""
+    named = algorithm.settings.algorithm
+    is_default = named.name == factories.DECENTRALIZED and named.order is None
+    return is_default and algorithm.sync is None and "value_fn" in algorithm.extra_args
+
+
+def _recalibrating(
+    settings: Settings, made: Objective, dataset: data.Dataset | sources.UserData
+) -> Settings:
+    """Lets the mean model recompute its batch statistics, since those of absent nodes are stale."""
+    has_statistics = by_name(made.pure.statistics).keys() - made.assigned_state
+    if settings.recalibrate_batches or not has_statistics:
+        return settings
+    if isinstance(dataset, sources.UserData) and dataset.is_stream:
+        raise ConfigError(
+            f"config.participation={settings.participation} needs to reread training batches for "
+            "the mean model's batch statistics, but train is an iterator; use an indexable dataset"
+        )
+    config = frozen(changed(settings.config, recalibrate_batches=RECALIBRATE_BATCHES))
+    return dataclasses.replace(settings, config=config, recalibrate_batches=RECALIBRATE_BATCHES)
 
 
 def _model_name(settings: Settings, task: Task) -> str:

@@ -15,10 +15,9 @@ from jaxdec._typing import PyTree
 from jaxdec.config import communication, sharing
 from jaxdec.config.settings import Settings
 from jaxdec.distributed.placement import REPLICATED, Placement
-from jaxdec.errors import ConfigError, warn
+from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, feedback
 from jaxdec.models import sharding
-from jaxdec.models.adapters.base import by_name
 from jaxdec.models.gpt import Origin
 from jaxdec.models.pure import Pure
 from jaxdec.run import packed_state
@@ -133,12 +132,6 @@ class Program:
                 f"config.participation={settings.participation} would leave absent nodes behind, "
                 "because an all-reduce of gradients never averages models; use "
                 "config.local_steps=1 with the outer optimizer 'fedavg' on the topology 'complete'"
-            )
-        has_statistics = by_name(self.model.statistics).keys() - self.objective.assigned_state
-        if settings.participation < 1 and has_statistics and not settings.recalibrate_batches:
-            warn(
-                f"with participation={settings.participation}, the mean model averages outdated "
-                "batch statistics of absent nodes; set recalibrate_batches=10 to recompute them"
             )
         own = self.count_examples() if settings.weight_nodes == "examples" else []
         return GivenRounds(

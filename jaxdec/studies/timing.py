@@ -6,7 +6,7 @@ import numpy as np
 
 from jaxdec import topology
 from jaxdec.config.settings import resolve
-from jaxdec.errors import ConfigError, warn
+from jaxdec.errors import ConfigError
 from jaxdec.planning.audit.targets import rate
 from jaxdec.planning.runtime import local_steps, pairs
 from jaxdec.planning.runtime.profile import ENGINES
@@ -25,17 +25,17 @@ def time_axis(
     others = {name: run for name, run in runs.items() if not run.is_clocked}
     if not others:
         if link is not None or compute_seconds is not None:
-            warn(
-                f"{link=} and {compute_seconds=} are ignored, because the runs have recorded their "
-                "virtual time; set clock.bandwidth and clock.seconds instead"
+            raise ConfigError(
+                f"{link=} and {compute_seconds=} cannot apply, because the runs have recorded "
+                "their virtual time; remove them, or set clock.bandwidth and clock.seconds"
             )
         return {}, "virtual seconds"
-    seconds, label = predict(others, link, compute_seconds)
     if (factor := max(run.config.asynchronous.slow_factor for run in others.values())) > 1:
-        warn(
-            f"the predicted seconds ignore asynchronous.slow_factor={factor}; pass clock={{...}} "
-            "to compare, or use jaxdec simulate"
+        raise ConfigError(
+            f"x='seconds' cannot predict the effect of asynchronous.slow_factor={factor}; pass "
+            "clock={...} to compare, or use jaxdec simulate"
         )
+    seconds, label = predict(others, link, compute_seconds)
     return seconds, label if len(others) == len(runs) else f"virtual or {label}"
 
 

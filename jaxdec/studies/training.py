@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from jaxdec import engines, storage
-from jaxdec.config import random_graphs
+from jaxdec.config import ignored, random_graphs
 from jaxdec.config.task import Data, Loss, Model
 from jaxdec.console import screen, silenced
 from jaxdec.data.sources import EachNode
@@ -20,9 +20,9 @@ from jaxdec.errors import ConfigError, warn
 from jaxdec.run.optimizer.own_optimizer import Optimizer
 from jaxdec.studies import rates, trials, workdirs
 from jaxdec.studies.comparison import Comparison
-from jaxdec.studies.variants import VALIDATION, Variant, replayable, warn_of_resets
+from jaxdec.studies.variants import VALIDATION, Variant, replayable
 from jaxdec.trainer import arguments
-from jaxdec.workdir.workdir import write_json
+from jaxdec.workdir.workdir import has_begun, write_json
 
 
 def compare(
@@ -50,7 +50,7 @@ def compare(
       model: The model, as for `fit`. Pass a function that builds it to vary the weights by seed.
       loss: The loss function, as for `fit`.
       variants: The configurations to compare, as {name: arguments of `fit`}. A variant's arguments
-        override those of this call.
+        override those of this call. In a group such as `algorithm`, the other fields stay.
       train: The training data, as for `fit`.
       test: The test data, as for `fit`.
       validation: The data whose final loss selects each variant's learning rate.
@@ -97,10 +97,16 @@ def compare(
 
     # Check every variant first, so that a mistake in the last one does not appear hours later.
     families: dict[str, trials.Family] = {}
+    configs = {}
     for name, overrides in variants.items():
         with _naming(name), silenced(not verbose or bool(families)):
-            families[name] = _family(name, Variant(shared, overrides), seeds, root)
-        warn_of_resets(name, shared, overrides)
+            variant = Variant(shared, overrides)
+            families[name] = _family(name, variant, seeds, root)
+            configs[name] = variant.experiment(seeds[0], variant.rates[0]).config
+    for name, config in configs.items():
+        if not any(has_begun(trial.folder) for trial in families[name].trials):
+            with _naming(name):
+                ignored.check(config, list(configs.values()))
     is_first = script.is_first_process()
     console = screen(quiet=not (verbose and is_first))
 

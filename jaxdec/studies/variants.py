@@ -6,19 +6,17 @@ import functools
 import inspect
 import itertools
 import math
-import reprlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import jax
-from ml_collections import ConfigDict
 
-from jaxdec.config.defaults import default_config
 from jaxdec.data.sources import EachNode
-from jaxdec.errors import ConfigError, warn
+from jaxdec.errors import ConfigError
 from jaxdec.loop import batched
 from jaxdec.models import builders
 from jaxdec.run.program import Program
+from jaxdec.studies.merging import merged
 from jaxdec.trainer import arguments
 from jaxdec.trainer.experiment import Experiment
 
@@ -41,10 +39,7 @@ class Variant:
                 f"the variant {overrides!r} must be a dict of arguments for fit, "
                 "as in dict(nodes=4)"
             )
-        given = dict(shared)
-        if overrides.keys() & {"steps", "epochs"}:
-            given |= {"steps": None, "epochs": None}
-        given |= replayable(overrides)
+        given = merged(shared, replayable(overrides))
         for name, instead in {"seed": "seeds", "workdir": "workdir", "verbose": "verbose"}.items():
             if name in given:
                 raise ConfigError(
@@ -93,33 +88,6 @@ class Variant:
         except (TypeError, ValueError):  # Some optax schedules branch on their peak rate.
             return None
         return lambda rate: algorithm(rate)(program.gossip)
-
-
-def warn_of_resets(name: str, shared: Mapping[str, Any], overrides: Mapping[str, Any]) -> None:
-    """Warns of the shared fields that a variant loses, because it replaces their whole group."""
-    given, defaults = {**shared, **overrides}, default_config()
-    is_set_elsewhere = {
-        "algorithm.name": isinstance(given["optimizer"], str),
-        "algorithm.learning_rate": given["learning_rates"] is not None,
-    }
-    lost = []
-    for group in overrides:
-        if not isinstance(defaults.get(group), ConfigDict):
-            continue
-        for field, value in _fields(shared.get(group)).items():
-            is_kept = field in _fields(overrides[group]) or is_set_elsewhere.get(f"{group}.{field}")
-            if not (is_kept or repr(value) == repr(defaults[group].get(field))):
-                lost.append(f"{group}.{field}={reprlib.repr(value)}")
-    if lost:
-        warn(
-            f"variant {name!r} resets the shared {', '.join(lost)}, because it replaces the whole "
-            "argument; repeat these fields in the variant, or set them only in those that use them"
-        )
-
-
-def _fields(group: Any) -> dict[str, Any]:
-    """Returns the fields that an argument of `fit` sets. An object takes the place of a name."""
-    return dict(group or {}) if isinstance(group, Mapping | ConfigDict | None) else {"name": group}
 
 
 def replayable(given: Mapping[str, Any]) -> dict[str, Any]:

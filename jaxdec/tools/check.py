@@ -39,7 +39,7 @@ from rich.console import Console
 from rich.table import Table
 
 from jaxdec import storage
-from jaxdec.config import communication, serialization, variants
+from jaxdec.config import communication, ignored, serialization, variants
 from jaxdec.config.completion import completed
 from jaxdec.config.defaults import default_config
 from jaxdec.console import screen
@@ -239,6 +239,7 @@ class Check:
 
 def _built(config: ConfigDict) -> Run:
     run = Experiment(config).build()
+    ignored.check(run.config)
     if device_memory.limit():
         device_memory.check(run.program)
     return run

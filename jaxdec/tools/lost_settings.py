@@ -1,74 +1,42 @@
-"""Warns of what a config file says, but its run would not do."""
+"""Refuses a config file whose run would not do what the file says."""
 
 import ast
-import contextlib
 import sys
 from collections.abc import Collection, Iterator
-from typing import Any
 
 from ml_collections import ConfigDict, FieldReference
 
-from jaxdec.algorithms import table
 from jaxdec.config import fields, task
 from jaxdec.config.defaults import FIELDS
-from jaxdec.errors import warn
+from jaxdec.errors import ConfigError, warn
 
 # Their fields become arguments of a function, which refuses those that it does not take.
 _PASSED_ON = ("algorithm.", "topology.", "outer.", "model.", "data.", "mesh.")
 
 
-def warn_of_optimizer(before: dict[str, Any], config: ConfigDict, given: Collection[str]) -> None:
-    """Warns if overrides have replaced the algorithm `before` by an all-reduce of another kind."""
-    now, name = dict(config.get("algorithm", {})), before.get("name", "")
-    is_chosen = now.get("optimizer") or "algorithm.momentum" in given
-    if now.get("name") != "allreduce" or name == "allreduce" or is_chosen:
-        return
-    has_adam = name in table.NAMES and table.default_of(name, "b2") is not None
-    wanted = table.counterpart(name, before) or ({"optimizer": "adamw"} if has_adam else {})
-    for field, value in sorted(
-        wanted.items() - (table.counterpart("allreduce", now) or {}).items()
-    ):
-        warn(
-            f"algorithm.name='allreduce' trains with momentum SGD, unlike the config's {name}; for "
-            f"its baseline pass --config.algorithm.{field}={value}, or set that field in add(...); "
-            "algorithm.optimizer=momentum silences this warning"
-        )
+def check(config: ConfigDict, path: str, given: Collection[str]) -> None:
+    """Checks a config whose file `path` has no task. Flags or a sweep have set the fields `given`.
 
-
-@contextlib.contextmanager
-def recording_reads() -> Iterator[set[str]]:
-    """Yields a set that collects the keys which the block reads from any `ConfigDict`."""
-    keys: set[str] = set()
-    plain = ConfigDict.__getitem__  # Attributes, `get`, `items` and `**` all call it.
-
-    def recorded(self: ConfigDict, key: str) -> Any:
-        keys.add(key)
-        return plain(self, key)
-
-    ConfigDict.__getitem__ = recorded
-    try:
-        yield keys
-    finally:
-        ConfigDict.__getitem__ = plain
-
-
-def warn_of_file(
-    config: ConfigDict, path: str, given: Collection[str], reads: Collection[str] = ()
-) -> None:
-    """Warns of what is lost because the config file `path`, which `reads` keys, has no task."""
+    Raises:
+      ConfigError: The task of an imported config or a setting would be lost.
+    """
     trees = dict(_with_bases("", path, set()))
     for name in trees:
         if callable(getattr(sys.modules.get(name), "task", None)):
-            warn(
-                f"{path} has no task, so it trains {config.model.name} on {config.data.name}; to "
-                f"train the task of the config that it imports, add `from {name} import task`"
+            raise ConfigError(
+                f"{path} has no task, unlike the config that it imports; add `from {name} import "
+                f"task`, or pass --config.task.file=None to train on {config.data.name}"
             )
-            return
-    nodes = [node for tree in trees.values() for node in ast.walk(tree)]
-    loads = (x for x in nodes if isinstance(x, ast.Attribute) and isinstance(x.ctx, ast.Load))
-    # A function of the file may run only later, and `get_ref("name").get()` is not recorded.
+    if config.task.source is None:  # Otherwise a registered function may read any field.
+        _check_own_fields(config, path, given, [x for y in trees.values() for x in ast.walk(y)])
+
+
+def _check_own_fields(
+    config: ConfigDict, path: str, given: Collection[str], code: Collection[ast.AST]
+) -> None:
+    loads = (x for x in code if isinstance(x, ast.Attribute) and isinstance(x.ctx, ast.Load))
     attributes = {ast.unparse(x).partition(".")[2] for x in loads}
-    keys = set(reads) | {x.value for x in nodes if isinstance(x, ast.Constant)}
+    keys = {x.value for x in code if isinstance(x, ast.Constant)}
     flat = fields.flat(config)
     read = {x for x in flat if x in attributes or x.rpartition(".")[2] in keys}
     # The file has read these before any override, which only a reference would follow.
@@ -77,22 +45,20 @@ def warn_of_file(
     for name in sorted(flat.keys() - used):
         if any(each.has_cycle({id(flat[name])}) for each in references):  # One leads to it.
             continue
-        value = config[name]
+        value, meant = config[name], fields.similar(name, FIELDS)
+        unread = f"nothing reads config.{name}={value!r} of {path}"
         if name in read:
-            warn(
+            raise ConfigError(
                 f"config.{name}={value!r} is set after {path} has run, so fields that it computed "
                 "from the former value do not follow; compute them with get_ref"
             )
-        else:
-            warn(f"nothing reads config.{name}={value!r} of {path}; {_remedy(name, value)}")
-
-
-def _remedy(name: str, value: Any) -> str:
-    if name == "epochs":
-        return f"remove it, and set config.steps or pass --config.epochs={value}"
-    if meant := fields.similar(name, FIELDS):
-        return f"write config.{meant[0]} = {value!r}"
-    return "remove it, or compute another field from it with get_ref"
+        if name == "epochs":
+            raise ConfigError(f"{unread}; remove it, and set config.steps or pass --config.epochs")
+        if not meant or any(config[field] == value for field in meant):
+            continue  # The field is the user's, or a module of theirs has applied it.
+        if meant[0].endswith(f".{name}"):
+            raise ConfigError(f"{unread}; write config.{meant[0]} = {value!r}, or rename it")
+        warn(f"{unread}; if you mean config.{meant[0]}, set that")
 
 
 def _with_bases(name: str, path: str, seen: set[str]) -> Iterator[tuple[str, ast.AST]]:

@@ -19,7 +19,7 @@ from numpy.typing import ArrayLike
 from jaxdec import algorithms, errors, topology
 from jaxdec import topology as topologies
 from jaxdec.algorithms import table
-from jaxdec.config import factories, random_graphs, validate
+from jaxdec.config import factories, random_graphs, switching, validate
 from jaxdec.config.defaults import default_config
 from jaxdec.config.task import OBJECTS, Data, Loss, Model, Task, Trainable
 from jaxdec.data.shards import Shards
@@ -90,7 +90,10 @@ def parse(
             f"callbacks={callbacks!r} must be a list of functions, or of objects such as "
             "jaxdec.EarlyStopping()"
         )
-    given = _parse_topology(fields.get("topology", default_config().topology.name))
+    given = _parse_topology(
+        fields.get("topology", default_config().topology.name),
+        allow_unstable=bool(fields.get("allow_unstable")),
+    )
     fields["topology"] = given.fields
     if given.nodes is not None:
         fields.setdefault("nodes", given.nodes)
@@ -156,14 +159,14 @@ class _Given(NamedTuple):
     row_labels: Sequence[Hashable] = ()
 
 
-def _parse_topology(given: Any) -> _Given:
+def _parse_topology(given: Any, *, allow_unstable: bool) -> _Given:
     # A function such as `topology.ring` takes a number of nodes, and is refused below.
     is_factory = inspect.isfunction(given) and str(given.__module__).startswith(topology.__name__)
     if callable(given) and not is_factory:
         nodes = changing.as_matrix(first := given(0), 0).shape[0]
         rows = first.row_labels if isinstance(first, Topology) else array_files.row_labels(first)
         return _Given({"name": factories.FUNCTION}, nodes, given, changing.labels_of(first), rows)
-    fields = _topology_fields(given)
+    fields = topology_fields(given)
     name = fields.get("name")
     if topology.file_field(str(name)) == "file" and "file" in fields:
         with factories.as_config_error():
@@ -173,12 +176,13 @@ def _parse_topology(given: Any) -> _Given:
     if is_registered or isinstance(fields.get(field), str | os.PathLike | None):
         return _Given(fields)
     graph = _as_topology(fields.pop(field))  # A config cannot hold the object itself.
-    random_graphs.warn_of_dead_links(graph)
+    if not allow_unstable:
+        random_graphs.check_links(graph)
     saved = {"name": factories.CUSTOM, "graph": serialization.to_json(graph)}
     return _Given(fields | saved, graph.n, labels=graph.labels, row_labels=graph.row_labels)
 
 
-def _topology_fields(given: Any) -> dict[str, Any]:
+def topology_fields(given: Any) -> dict[str, Any]:
     """Spells out a name, a file or a graph as a dict."""
     if isinstance(given, Mapping | ConfigDict):
         fields = dict(given)
@@ -272,6 +276,10 @@ def make_config(
     options = {"name": given} if isinstance(given, str) else dict(given)
     if isinstance(optimizer, str):
         validate.check_choice("optimizer", optimizer, algorithms.NAMES)
+    if isinstance(optimizer, str | None) and options.get("name") == "allreduce":
+        before = {"name": optimizer or default_config().algorithm.name}
+        switching.keep_optimizer(config, before, options)
+    elif isinstance(optimizer, str):
         if options.get("name", optimizer) != optimizer:
             raise ConfigError(
                 f"optimizer={optimizer!r} and algorithm={given!r} name two algorithms; keep one, "

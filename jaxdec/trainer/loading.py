@@ -62,7 +62,7 @@ def load(workdir: storage.PathLike, model: Any = None, *, trust_code: bool = Fal
       >>> with tempfile.TemporaryDirectory() as folder:
       ...     _ = jaxdec.fit(model, loss, train=np.ones((128, 2), "f"), steps=1, workdir=folder)
       ...     result = jaxdec.load(folder, model)
-      accumulated_adamw on ...
+      decentralized_adamw on ...
       >>> print(f"{result.model['w'][0]:.3f}")
       0.999
     """

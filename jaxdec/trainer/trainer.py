@@ -9,6 +9,7 @@ import numpy as np
 from ml_collections import ConfigDict
 
 from jaxdec import engines, storage
+from jaxdec.config import ignored
 from jaxdec.config.completion import changed, completed
 from jaxdec.config.task import Data, Lines, Loss, Model, Trainable
 from jaxdec.console import screen, silenced
@@ -23,6 +24,8 @@ from jaxdec.loop.results.result import Result
 from jaxdec.loop.resuming import frozen, restore
 from jaxdec.loop.run_context import keeping_compiled
 from jaxdec.run.optimizer.own_optimizer import Optimizer
+from jaxdec.run.processes import Processes
+from jaxdec.run.run import Run
 from jaxdec.trainer import arguments
 from jaxdec.trainer.experiment import Experiment
 from jaxdec.workdir import lock, stored, workdir
@@ -82,7 +85,7 @@ def fit(
       test: The evaluation data, in any format of `train`, or a dict of named test sets. If None,
         the model is not evaluated.
       optimizer: An optax transform, to which gossip is added; the name of an algorithm; or a
-        function that takes a `Gossip` and returns a transform. Defaults to "accumulated_adamw".
+        function that takes a `Gossip` and returns a transform. Defaults to "decentralized_adamw".
       trainable: An NNX filter that selects the parameters to train, such as `nnx.LoRAParam`. If
         None, all parameters are trained.
       workdir: A folder or `gs://` URL for metrics, plots and checkpoints. Repeating the call
@@ -99,10 +102,10 @@ def fit(
         at random, and the others keep their model and optimizer state.
       weight_nodes: How much each node's loss counts: "equal", or "examples" for its number of
         training examples, which minimizes the loss of the pooled data.
-      algorithm: If `optimizer` names an algorithm, pass a dict of its hyperparameters here. If
-        `optimizer` is an optax transform, pass "allreduce" to apply it to the mean gradient of all
-        nodes, without gossip. With `dict(name="allreduce", delayed=True)`, that mean is one step
-        late, as in `algorithms.delayed_allreduce`.
+      algorithm: If `optimizer` names an algorithm, pass a dict of its hyperparameters here. Pass
+        "allreduce" to apply the same optimizer to the mean gradient of all nodes, without gossip.
+        With `dict(name="allreduce", delayed=True)`, that mean is one step late, as in
+        `algorithms.delayed_allreduce`.
       local_steps: The number of steps that each node takes between model exchanges, for slow
         networks. If set, `optimizer` runs without communication, and `outer` combines the nodes.
         With "auto", peers measure their steps and links to choose it, `delay`, `fragments` and the
@@ -192,11 +195,22 @@ def fit(
             engines.connected(experiment.config, folder) as processes,
             keeping_compiled(),
         ):
-            run = experiment.build(processes, folder)
+            run = _built(experiment, processes, folder)
             result = engines.train(run, folder, experiment.callbacks).result()
         del run
         release_memory()
     return result
+
+
+def _built(experiment: Experiment, processes: Processes, folder: storage.Path | None) -> Run:
+    """Builds a run. Unless it has begun, it is refused if it would ignore one of its settings."""
+    run = experiment.build(processes, folder)
+    try:
+        ignored.check(run.config)
+    except ConfigError:
+        if not processes.on_first(lambda: workdir.has_begun(folder), ConfigError):
+            raise
+    return run
 
 
 def release_memory() -> None:
@@ -273,7 +287,7 @@ def train_and_evaluate(
         return world.watching(seconds) if world else contextlib.nullcontext()
 
     with engines.connected(config, folder, job) as processes:
-        summary = engines.train(Experiment(config).build(processes, folder), folder).summary
+        summary = engines.train(_built(Experiment(config), processes, folder), folder).summary
     console_for(processes).print(summary_table(summary))
     return summary
 

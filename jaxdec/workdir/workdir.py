@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from flax.traverse_util import unflatten_dict
 from ml_collections import ConfigDict
 
-from jaxdec import storage
+from jaxdec import algorithms, storage
 from jaxdec.config import elastic, serialization, task
 from jaxdec.config.factories import ALL_REDUCING, differences
 from jaxdec.config.saved_fields import dotted
@@ -86,6 +86,11 @@ def check(workdir: storage.Path, config: ConfigDict) -> bool:
     return False
 
 
+def has_begun(workdir: storage.Path | None) -> bool:
+    """Returns whether there is a workdir, and it holds a run."""
+    return workdir is not None and bool(read_or_empty(workdir / "config.json"))
+
+
 def saved_elsewhere(workdir: storage.Path) -> str:
     """Returns why a run must not start anew, if this host has sent its checkpoints to another."""
     if (note := read_if_exists(workdir / FIRST_HOST)) is None:
@@ -117,10 +122,12 @@ def _check_same_run(workdir: storage.Path, config: ConfigDict) -> None:
     theirs, ours = read_config(workdir, f"--workdir={workdir}"), serialization.fields_of(config)
     if ours["elastic"] and _is_resized(theirs, ours):
         theirs |= {name: ours[name] for name in _SIZES}
+    if ours["participation"] < 1 and not min(x["recalibrate_batches"] for x in (theirs, ours)):
+        theirs["recalibrate_batches"] = ours["recalibrate_batches"]  # 0 leaves it to the run.
     is_finished = read_summary(workdir) is not None
     ignored = _MAY_CHANGE - set(_FIXED_WHEN_FINISHED) if is_finished else _MAY_CHANGE
     if found := differences(_compared(theirs, ignored), _compared(ours, ignored)):
-        remedy = f"{_how_to_resume(workdir, theirs)}, or use another --workdir for a new run"
+        remedy = f"{_how_to_resume(workdir, theirs, found)}, or use another --workdir for a new run"
         if all(each.startswith("steps: ") for each in found):
             remedy = f"to train further, use another --workdir with config.restore={workdir}"
         elif all(each.startswith(("restore: ", "skip_batches: ")) for each in found):
@@ -138,8 +145,14 @@ def _check_same_run(workdir: storage.Path, config: ConfigDict) -> None:
         )
 
 
-def _how_to_resume(workdir: storage.Path, saved: dict[str, Any]) -> str:
+def _how_to_resume(workdir: storage.Path, saved: dict[str, Any], found: list[str]) -> str:
     if saved["task"]["file"] == task.OBJECTS:
+        name, selecting = (
+            saved["algorithm"]["name"],
+            ("algorithm.name:", "algorithm.optimizer: None"),
+        )
+        if name in algorithms.NAMES and all(each.startswith(selecting) for each in found):
+            return f"pass optimizer={name!r} to resume it"
         return "pass the values before 'vs.' to resume it"
     path = shlex.quote(str(workdir) if "/" in str(workdir) else f"./{workdir}")  # Not a recipe.
     return f"continue it with jaxdec train --config={path} --workdir={path}"

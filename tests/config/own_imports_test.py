@@ -1,4 +1,4 @@
-"""A config file gets the modules beside it, and never those of another folder without a warning."""
+"""A config file gets the modules beside it, and never those of another folder."""
 
 import importlib
 import sys
@@ -7,6 +7,7 @@ import pytest
 
 import jaxdec
 from jaxdec.config import task
+from jaxdec.errors import ConfigError
 
 CONFIG = """
 import jaxdec, own_net
@@ -56,20 +57,20 @@ def test_a_module_is_imported_once_while_no_other_has_its_name(tmp_path):
     assert sys.modules["own_net"] is first
 
 
-def test_a_missing_module_that_an_earlier_config_had_gets_a_warning(tmp_path):
+def test_a_missing_module_that_an_earlier_config_had_is_refused(tmp_path):
     model_of(project(tmp_path / "a"))
     (project(tmp_path / "b") / "own_net.py").unlink()
-    with pytest.warns(UserWarning, match=r"b/config.py gets the module 'own_net' from .*/a, and"):
+    with pytest.raises(ConfigError, match=r"b/config.py gets the module 'own_net' from .*/a, and"):
         model_of(tmp_path / "b")
 
 
 @pytest.mark.parametrize("name", ["own_net", "own_layers"])
-def test_a_module_of_the_users_script_stays_and_gets_a_warning(name, tmp_path):
+def test_a_module_of_the_users_script_stays_and_the_config_is_refused(name, tmp_path):
     (tmp_path / f"{name}.py").write_text("NAME = 'script'")
     sys.path.insert(0, str(tmp_path))
     module = importlib.import_module(name)
-    with pytest.warns(UserWarning, match=f"gets the module '{name}' from {tmp_path}, and"):
-        assert model_of(project(tmp_path / "b", "own_layers.py")) == "script"
+    with pytest.raises(ConfigError, match=f"gets the module '{name}' from {tmp_path}, and"):
+        model_of(project(tmp_path / "b", "own_layers.py"))
     assert sys.modules[name] is module
 
 

@@ -4,11 +4,9 @@ import inspect
 from unittest import mock
 
 import numpy as np
-import pytest
 
 import jaxdec
 from jaxdec.config import factories
-from jaxdec.config.validate import validate
 from jaxdec.run.build import build
 
 
@@ -25,18 +23,6 @@ def test_a_run_builds_its_topology_mesh_and_partition_once(monkeypatch):
     assert [spy.call_count for spy in spies] == [1, 1, 1]
     build(jaxdec.default_config(), abstract=True).program.train_step()
     assert [spy.call_count for spy in spies] == [2, 2, 2]
-
-
-def test_rescaled_momentum_warns_of_a_restore_after_a_decay_to_zero():
-    config = jaxdec.default_config()
-    config.algorithm.update(name="decentlam", rescale_momentum=True)
-    config.update(topology={"name": "ring"}, schedule={"name": "cosine"})
-    validate(config, abstract=True)
-    config.restore = "earlier"
-    with pytest.warns(UserWarning, match="restore an earlier checkpoint"):
-        validate(config, abstract=True)
-    config.schedule.end = 0.1
-    validate(config, abstract=True)
 
 
 def test_the_keywords_of_fit_have_the_defaults_of_the_config():

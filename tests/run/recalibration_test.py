@@ -45,14 +45,12 @@ def test_a_decaying_maximum_is_not_taken_for_an_average():
 
 
 @pytest.mark.slow
-def test_absent_nodes_need_recalibration():
+def test_the_mean_model_is_recalibrated_if_nodes_are_absent():
     x, norm = BATCHES.reshape(-1, 3), nnx.BatchNorm(3, rngs=nnx.Rngs(0))
     fields = dict(
         train=x, optimizer=optax.sgd(0.1), nodes=4, batch_size=64, participation=0.25, steps=2
     )
-    with pytest.raises(UserWarning, match="statistics of absent nodes; set recalibrate_batches"):
-        jaxdec.fit(norm, lambda m, x: m(x).mean(), **fields)
-    model = jaxdec.fit(norm, lambda m, x: m(x).mean(), recalibrate_batches=2, **fields).model
+    model = jaxdec.fit(norm, lambda m, x: m(x).mean(), **fields).model
     np.testing.assert_allclose(model.mean[...], x.mean(0), rtol=1e-4)
 
 

@@ -309,13 +309,28 @@ def test_mistakes_are_reported_before_any_run(options, message, tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-def test_a_variant_names_the_shared_fields_that_it_resets():
-    own = dict(algorithm={"momentum": 0.1}, topology={"lazy": True})
-    shared = dict(optimizer="dmsgd", algorithm={"learning_rate": 0.05, "momentum": 0.5})
-    lost = "^variant 'a' resets the shared algorithm.learning_rate=0.05, topology.name='ring',"
-    with pytest.raises(UserWarning, match=lost):
-        compare(variants={"a": own}, **shared)
-    variants.warn_of_resets("a", shared | {"learning_rates": [0.1]}, own)
+ADAM = {"name": "accumulated_adamw", "window": 2, "learning_rate": 0.05}
+
+
+@pytest.mark.parametrize(
+    ("shared", "own", "expected"),
+    [
+        (ADAM, {"b2": 0.9}, ADAM | {"b2": 0.9}),
+        (ADAM, "dsgd", {"name": "dsgd", "learning_rate": 0.05}),
+        (ADAM, "allreduce", {"name": "allreduce", "optimizer": "adamw", "learning_rate": 0.05}),
+        ("dsgd", "allreduce", {"name": "allreduce", "momentum": 0.0, "learning_rate": 1e-3}),
+        (None, "allreduce", {"name": "allreduce", "optimizer": "adamw", "learning_rate": 1e-3}),
+        (ADAM, None, {"name": "decentralized_adamw", "learning_rate": 1e-3}),
+    ],
+)
+def test_a_variant_keeps_the_shared_fields_that_it_does_not_name(shared, own, expected):
+    given = SHARED | dict(model=model, loss=loss, validation=None, learning_rates=None)
+    given |= dict(optimizer=None, algorithm=shared)
+    del given["verbose"]
+    variant = variants.Variant(given, dict(algorithm=own, topology={"lazy": True}))
+    config = variant.experiment(0, None).config
+    assert {k: x for k, x in config.algorithm.items() if x is not None} == expected
+    assert (config.topology.name, config.topology.lazy) == ("ring", True)
 
 
 def test_the_predicted_time_hides_a_delayed_all_reduce_in_int4():

@@ -163,7 +163,6 @@ BATCHED = {"seed": [0, 1, 2, 3], RATE: [0.05, 0.2]}
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:an all-reduce ignores", "ignore:all seeds of")
-@pytest.mark.filterwarnings("ignore:.* never work", "ignore:algorithm.name=.allreduce. trains")
 @hypothesis.seed(0)
 @hypothesis.settings(
     max_examples=3,

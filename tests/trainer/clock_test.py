@@ -46,7 +46,7 @@ def test_a_study_of_a_straggler_is_one_call_and_repeats(tmp_path):
         [axes] = each.plot().axes
         assert [line.get_xdata()[-1] for line in axes.lines] == ends
         assert axes.get_xlabel() == "virtual seconds"
-    with pytest.warns(UserWarning, match="link='1Gbit/s' .* ignored"):
+    with pytest.raises(ConfigError, match=r"link='1Gbit/s' .* cannot apply"):
         study.plot("seconds", link="1Gbit/s")
 
 
@@ -111,17 +111,39 @@ def test_a_restored_run_is_interrupted_and_resumes_to_the_bit(method, tmp_path):
         (dict(asynchronous={"mode": "strict"}, clock={}), "'dpsgd' ignores asynchronous.mode"),
         (dict(clock={"enabled": False, "seconds": 1.0}), "'spmd' ignores clock.seconds=1.0"),
         (dict(engine="async", lift="mesh"), "'async' ignores lift='mesh'"),
-        (dict(engine="async", topology=FAILING), "'async' ignores topology.drop_probability=0.3"),
         (dict(algorithm="allreduce", topology=FAILING), "all-reduce ignores topology.drop_prob"),
+    ],
+)
+def test_a_setting_that_is_safe_to_ignore_is_named(fields, message):
+    with pytest.warns(UserWarning, match=message):
+        fit(**fields)
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        (dict(engine="async", topology=FAILING), "'async' ignores topology.drop_probability=0.3"),
         (dict(topology=OWN_GRAPH | {"seed": 1}), "own graph ignores topology.seed"),
         (dict(optimizer="relay_sgd", topology=LAZY_TREE), "relay_sgd ignores topology.lazy"),
         (dict(local_steps=3, algorithm={"order": "atc"}), "local steps ignores algorithm.order"),
         (dict(optimizer=lambda _: optax.sgd(0.1), algorithm={"order": "atc"}), "own algorithm ig"),
     ],
 )
-def test_an_ignored_setting_is_named(fields, message):
-    with pytest.warns(UserWarning, match=message):
+def test_a_setting_that_would_be_lost_is_refused(fields, message):
+    with pytest.raises(ConfigError, match=message):
         fit(**fields)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.* ignores topology.lazy")
+def test_a_shared_setting_needs_only_one_variant_that_reads_it():
+    shared = PLAIN | dict(topology={"name": "ring", "lazy": True}, clock={}, steps=2, seeds=1)
+    variants = {"AD-PSGD": dict(engine="async")}
+    with pytest.raises(ConfigError, match=r"variant 'AD-PSGD': .* ignores topology.lazy"):
+        jaxdec.compare(MODEL, loss, variants=variants, **shared)
+    assert (
+        len(jaxdec.compare(MODEL, loss, variants=variants | {"D-PSGD": {}}, **shared).results) == 2
+    )
 
 
 @pytest.mark.parametrize(

@@ -74,6 +74,20 @@ def test_a_transform_does_what_it_does_in_a_plain_loop(name):
     assert_matches_loop(fit(PARAMS, reporting_another_loss, TRANSFORMS[name]), TRANSFORMS[name])
 
 
+@pytest.mark.slow
+def test_a_line_search_reaches_the_optimum_on_nodes_with_different_data():
+    rng = np.random.default_rng(0)
+    x = (rng.normal(size=(256, 4)) * [1, 2, 5, 10]).astype("f")
+    y = x.sum(1) + rng.normal(size=256).astype("f")
+    w = jaxdec.fit(
+        np.zeros(4, "f"),
+        lambda w, batch: ((batch["x"] @ w - batch["y"]) ** 2).mean(),
+        **dict(train={"x": x, "y": y}, optimizer=optax.lbfgs(), nodes=4, batch_size=256, steps=40),
+    ).model
+    best, found = (np.mean((x @ w - y) ** 2) for w in (np.linalg.lstsq(x, y)[0], w))
+    assert found < 1.03 * best
+
+
 def test_the_value_is_the_mean_over_microbatches():
     tx = optax.polyak_sgd()
     assert_matches_loop(fit(PARAMS, reporting_another_loss, tx, accumulate=2), tx)

@@ -130,7 +130,6 @@ def test_a_function_may_return_any_kind_of_graph_and_run_on_a_mesh():
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.* never work")
 @pytest.mark.parametrize(
     ("graph", "optimizer"),
     [
@@ -140,8 +139,9 @@ def test_a_function_may_return_any_kind_of_graph_and_run_on_a_mesh():
     ids=["random_matching", "drop_links"],
 )
 def test_random_topologies_compile_once_and_keep_their_results(graph, optimizer):
-    once = fit(topology=graph, optimizer=optimizer)
-    each = fit(topology=graph, optimizer=optimizer, disable_passes="shared_executables")
+    fields = dict(topology=graph, optimizer=optimizer, allow_unstable=True)
+    once = fit(**fields)
+    each = fit(**fields, disable_passes="shared_executables")
     assert (once.summary["executables"], each.summary["executables"]) == (1, 3)
     np.testing.assert_allclose(models(once), models(each), rtol=1e-13)
     assert once.summary["bytes_sent_per_node"] == pytest.approx(each.summary["bytes_sent_per_node"])

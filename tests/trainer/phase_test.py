@@ -188,7 +188,7 @@ def test_a_method_reads_the_matrix_of_its_round_with_weights():
 
 @pytest.mark.parametrize("default", [0, None])
 @pytest.mark.parametrize("role", ["method", "chain", "optax", "outer"])
-def test_a_default_step_is_quoted(default, role):
+def test_a_default_step_is_refused(default, role):
     def update(grads, state, params=None, *, step=default, **extra):
         assert step is default
         return grads, state
@@ -200,7 +200,7 @@ def test_a_default_step_is_quoted(default, role):
         "optax": {"optimizer": optax.MultiSteps(tx, 2)},
         "outer": {"optimizer": optax.sgd(RATE), "outer": lambda gossip: tx, "local_steps": 2},
     }
-    with pytest.warns(UserWarning, match=f"update has the default step={default}"):
+    with pytest.raises(ConfigError, match=f"update has the default step={default}"):
         built(**fields[role])
 
 

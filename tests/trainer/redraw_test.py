@@ -191,12 +191,12 @@ def test_seeds_that_share_a_random_graph_get_a_warning(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_run_warns_of_links_that_never_work():
+def test_links_that_never_work_are_refused():
     graph = topology.drop_links(topology.ring(64), 0.7)
     union = sum(map(graph.matrix, range(8)))
     dead = sum(union[i, i - 1] == 0 for i in range(64))
     for given in (graph, FAILING | {"drop_probability": 0.7}):
-        with pytest.raises(UserWarning, match=f"^{dead} of the links .* never work.*redraw='step'"):
+        with pytest.raises(ConfigError, match=f"^{dead} of the links .* never work.*redraw='step'"):
             fit(given, nodes=64)
 
 
@@ -204,8 +204,7 @@ def test_a_run_warns_of_links_that_never_work():
     ("graph", "error", "message"),
     [
         (FAILING | {"redraw": "epoch"}, ConfigError, "must be 'run', 'step' or None"),
-        ({"name": "ring", "redraw": "run"}, UserWarning, "ring ignores topology.redraw='run'"),
-        (FAILING | {"redraw": "step", "period": 4}, UserWarning, "ignores topology.period=4"),
+        (FAILING | {"redraw": "step", "period": 4}, ConfigError, "ignores topology.period=4"),
     ],
 )
 def test_a_redraw_that_cannot_apply_is_named(graph, error, message):

@@ -60,14 +60,14 @@ def load_arrays(workdir: storage.PathLike) -> RunArrays:
       CheckpointError: The checkpoint cannot be read.
 
     Examples:
-      `jaxdec.fit` prints the training log that starts with "accumulated_adamw on".
+      `jaxdec.fit` prints the training log that starts with "decentralized_adamw on".
 
       >>> import tempfile, numpy as np, jaxdec
       >>> model, loss = {"w": np.ones(2, "f")}, lambda model, x: (x @ model["w"]).mean()
       >>> with tempfile.TemporaryDirectory() as folder:
       ...     _ = jaxdec.fit(model, loss, train=np.ones((128, 2), "f"), steps=1, workdir=folder)
       ...     arrays = jaxdec.load_arrays(folder)
-      accumulated_adamw on ...
+      decentralized_adamw on ...
       >>> arrays.step, arrays.params["w"].shape
       (1, (2,))
     """

@@ -60,7 +60,7 @@ class Result:
       >>> import numpy as np, jaxdec
       >>> model, loss = {"w": np.ones(2, "f")}, lambda model, x: (x @ model["w"]).mean()
       >>> result = jaxdec.fit(model, loss, train=np.ones((128, 2), "f"), steps=1)
-      accumulated_adamw on ...
+      decentralized_adamw on ...
       >>> result.history["train/loss"], result.node(3)["w"].shape
       ({1: 2.0}, (2,))
     """

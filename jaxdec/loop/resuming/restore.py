@@ -9,7 +9,7 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.config import serialization
-from jaxdec.config.factories import differences
+from jaxdec.config.factories import differences, make_schedule
 from jaxdec.config.settings import Settings
 from jaxdec.data import ranges
 from jaxdec.distributed import hosts
@@ -23,6 +23,7 @@ from jaxdec.workdir.state import TrainState
 from jaxdec.workdir.stored import StoredState
 
 _SETS = ("averaged", "counters")  # Fields of a `Conversion`.
+_LARGEST_RISE = 100
 
 
 @dataclasses.dataclass(frozen=True)
@@ -63,6 +64,8 @@ def _locate(
             f"config.restore={folder} is at step {saved.step} already; set config.steps above that "
             "step to train further"
         )
+    if config.algorithm.rescale_momentum and not config.allow_unstable:
+        _check_rise_of_rate(folder, saved.step, config)
     # The config has the saved run's own ranges, and the position has those that it inherited.
     named = ranges.parse(workdir.read_config(folder, str(folder))["skip_batches"])
     named += ranges.parse((saved.log().get("data") or {}).get("named"))
@@ -73,6 +76,17 @@ def _locate(
             f"starts; name an earlier checkpoint, as in config.restore={folder}/checkpoints/STEP"
         )
     return saved.step, saved.nodes
+
+
+def _check_rise_of_rate(folder: storage.Path, step: int, config: ConfigDict) -> None:
+    """Refuses to multiply a momentum that was divided by a rate of almost 0 by a far larger one."""
+    before = float(make_schedule(workdir.saved_config(folder, str(folder)))(step - 1))
+    if before and (now := float(make_schedule(config)(step))) > _LARGEST_RISE * before:
+        raise ConfigError(
+            f"config.restore={folder} raises the learning rate from {before:.2g} to {now:.2g}, at "
+            "which algorithm.rescale_momentum=True can diverge; restore an earlier checkpoint, or "
+            "set config.allow_unstable=True"
+        )
 
 
 def conversion_from(source: Source, run: Run) -> conversion.Conversion:

@@ -62,7 +62,7 @@ def find(given: Algorithm, objective: Objective, gossip: Gossip, batch_shapes: i
     if settings.algorithm.is_method:
         _check_method(algorithm, gossip, params)
     algorithm = algorithm.adapted(objective, gossip, draws)
-    _warn_of_default_step(algorithm, gossip)
+    _check_default_step(algorithm, gossip)
     _warn_of_estimates(algorithm, gossip, params)
     return algorithm
 
@@ -231,13 +231,13 @@ def _reject_local_steps(state: optax.OptState) -> None:
         )
 
 
-def _warn_of_default_step(algorithm: Algorithm, gossip: Gossip) -> None:
+def _check_default_step(algorithm: Algorithm, gossip: Gossip) -> None:
     gossip = dataclasses.replace(gossip, explicit_phase=True, safeguards=False)
     local = None if algorithm.sync is None else algorithm.local_steps(gossip)
     if not algorithm.takes_step:
-        keywords.warn_of_default_step(algorithm(gossip) if local is None else local.inner)
+        keywords.check_default_step(algorithm(gossip) if local is None else local.inner)
     if local is not None and not algorithm.outer_takes_step:
-        keywords.warn_of_default_step(local.outer)
+        keywords.check_default_step(local.outer)
 
 
 def _warn_of_estimates(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> None:

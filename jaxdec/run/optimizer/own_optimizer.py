@@ -54,7 +54,7 @@ def own_algorithm(
         if allreduce:
             wrapper = algorithms.delayed_allreduce if delayed else data_parallel
             return factories.ALLREDUCED, functools.partial(wrapper, optimizer)
-        return factories.DECENTRALIZED, functools.partial(_decentralized, optimizer, order or "awc")
+        return factories.DECENTRALIZED, functools.partial(_decentralized, optimizer, order=order)
     if allreduce:
         raise ConfigError(
             f"algorithm='allreduce' needs an optax transform, but optimizer={optimizer!r}; pass "
@@ -90,11 +90,11 @@ def _with_lookahead_support(
 
 
 def _decentralized(
-    optimizer: optax.GradientTransformation, order: Any, gossip: Gossip, **options: Any
+    optimizer: optax.GradientTransformation, gossip: Gossip, order: Any, **options: Any
 ) -> optax.GradientTransformationExtraArgs:
     if gossip.topology.column_stochastic:
         return algorithms.push_sum(optimizer, gossip)
-    return algorithms.decentralize(optimizer, gossip, order, **options)
+    return algorithms.decentralize(optimizer, gossip, order or "awc", **options)
 
 
 def _from_factory(factory: Factory, gossip: Gossip) -> optax.GradientTransformationExtraArgs:

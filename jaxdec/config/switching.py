@@ -1,0 +1,64 @@
+"""Keeps the rest of a run as it is when a flag or a variant selects another method."""
+
+import inspect
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from ml_collections import ConfigDict
+
+from jaxdec import topology
+from jaxdec.algorithms import outer, table
+from jaxdec.errors import ConfigError
+
+
+def keep_optimizer(config: ConfigDict, before: Mapping[str, Any], given: Collection[str]) -> None:
+    """Gives an all-reduce the optimizer of the algorithm that it replaces.
+
+    Args:
+      config: The config to change, whose algorithm may now be "allreduce".
+      before: The former fields of `config.algorithm`.
+      given: The names of those fields that the user has set together with the new name.
+
+    Raises:
+      ConfigError: An all-reduce does not offer that optimizer.
+
+    Examples:
+      >>> config = ConfigDict({"algorithm": {"name": "allreduce", "optimizer": None}})
+      >>> keep_optimizer(config, {"name": "decentralized_adamw"}, ["name"])
+      >>> config.algorithm.optimizer
+      'adamw'
+    """
+    now, name = config.algorithm, before["name"]
+    if now.name != "allreduce" or name == "allreduce" or {"optimizer", "momentum"} & set(given):
+        return
+    if now.optimizer is not None:
+        return
+    if (wanted := table.counterpart(name, now.to_dict())) is None:
+        raise ConfigError(
+            f"config.algorithm.name='allreduce' does not offer the optimizer of {name}; choose one "
+            "with config.algorithm.optimizer, such as 'adamw' or 'momentum'"
+        )
+    usual = table.counterpart("allreduce", now.to_dict()) or {}
+    now.update({field: value for field, value in wanted.items() if value != usual[field]})
+    if now.optimizer == "lars":
+        now.lars = None
+
+
+def takes(group: str, name: object, option: str) -> bool:
+    """Returns whether the algorithm, outer optimizer or topology `name` has an option.
+
+    >>> takes("algorithm", "dmsgd", "momentum"), takes("topology", "ring", "rows")
+    (True, False)
+    """
+    groups: dict[str, Mapping[Any, Any]] = {
+        "algorithm": table.NAMES,
+        "outer": {**table.NAMES, **outer.NAMES},
+        "topology": topology.NAMES,
+    }
+    function = groups.get(group, {}).get(name) if isinstance(name, str) else None
+    return function is not None and option in inspect.signature(function).parameters
+
+
+def lapses(group: str, option: str, before: object, now: object) -> bool:
+    """Returns whether the method named `before` takes an option, but that named `now` does not."""
+    return takes(group, before, option) and not takes(group, now, option)
