@@ -13,7 +13,7 @@ import numpy as np
 
 from jaxdec import data
 from jaxdec.distributed import hosts
-from jaxdec.errors import TrainingDivergedError, TrainingInterruptedError
+from jaxdec.errors import CheckpointError, TrainingDivergedError, TrainingInterruptedError
 from jaxdec.loop.reporter import Reporter
 from jaxdec.loop.step_loop import Metrics, StepLoop
 from jaxdec.workdir.state import TrainState
@@ -229,6 +229,8 @@ def train(groups: Sequence[Lockstep], progress: Callable[[int], None] = lambda s
                     group.report(stops=stops)
             if stops and any(group.active for group in running):
                 raise TrainingInterruptedError(running[0].step)
+    except CheckpointError:  # A checkpoint must not be ahead of the logs.
+        raise
     except Exception:  # Bad data, or one run's callback, must not cost any run its steps.
         for group in groups:
             with group.scope():

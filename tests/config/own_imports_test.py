@@ -38,6 +38,7 @@ def project(folder, layers="own_layers/dense.py"):
 def model_of(folder):
     config = jaxdec.default_config()
     config.task.file = str(folder / "config.py")
+    task.read_source(config)
     return task.load(config).model
 
 

@@ -11,8 +11,8 @@ from jaxdec.loop.reporter import Reporter
 ROWS = 420
 
 
-class KilledError(Exception):
-    pass
+class KilledError(BaseException):
+    """Like a kill, it leaves no time to save."""
 
 
 def count_uses(workdir, kill_at=None, **fields):

@@ -296,6 +296,6 @@ def test_a_workdir_from_before_assignments_took_effect_resumes(tmp_path):
     saved = json.loads((tmp_path / "fingerprint.json").read_text())
     del saved["keeps_assignments"]
     (tmp_path / "fingerprint.json").write_text(json.dumps(saved))
-    with pytest.warns(UserWarning, match="ignored assignments"):
+    with pytest.warns(UserWarning, match="before assignments inside the loss took effect"):
         model = fit(assigns=True).model
     np.testing.assert_allclose([model.student[...], model.teacher[...]], [0.19, 0.1], 1e-6)

@@ -102,7 +102,7 @@ def test_sentence_pairs_keep_their_place_and_their_skips_in_each_bucket():
         settings = resolve(changed(jaxdec.default_config(), steps=20, **fields))
         parts = jaxdec.data.split("iid", np.zeros(480), settings.nodes, seed=0)
         run = mock.Mock(
-            settings=settings, dataset=dataset, parts=parts, batch_shapes=2, budget=None
+            settings=settings, dataset=dataset, parts=parts, batch_shapes=(None, None), budget=None
         )
         run.node_batches = functools.partial(settings.batches, dataset, parts)
         return DataOrder(run, start, saved)

@@ -116,7 +116,7 @@ def test_resuming_during_an_exchange_is_bitwise_exact(fields, tmp_path):
 
 @pytest.mark.parametrize("every", [4, 500])
 def test_the_number_of_executables_is_independent_of_the_period(every):
-    run = arguments.parse(MODEL, _loss, **FIELDS | dict(local_steps=every, lift="mesh")).build(None)
+    run = arguments.parse(MODEL, _loss, **FIELDS | dict(local_steps=every, lift="mesh")).build()
     assert run.program.executables == 3
     assert not any(name in run.program.lower(0).as_text() for name in ("collective", "all_reduce"))
     assert "collective_permute" in run.program.lower(every - 1).as_text()
