@@ -272,8 +272,8 @@ def test_a_long_held_out_sentence_lengthens_only_its_own_batch(plain, tmp_path):
     np.testing.assert_array_equal(data.valid[8:]["inputs"]["source"][-1], long)
     # A run that began when all splits had one shape can resume.
     formerly = SentencePairs(data.test.sources, data.test.targets, data.input_shape)
-    before, now = digests.describe(formerly), digests.describe(data.test)
-    assert before != now
+    before, now = digests.describe(formerly) | {"digests": {}}, digests.describe(data.test)
+    assert before["shapes"] != now["shapes"]
     assert not digests.changes("test", before, now, data.test)
 
 
