@@ -620,9 +620,10 @@ def test_an_unfinished_run_continues_with_the_corrected_muon(hub, tmp_path, monk
 
     monkeypatch.setattr(DenseReplica, "train", noted)
     hub.adopt("store_3_muon")
-    with pytest.warns(UserWarning, match="whose Muon mistook the axes of 7 parameters"):
-        muon.fit("muon", workdir=old, **options)
-    assert "resuming at step 4 from this peer's own state" in capsys.readouterr().out
+    muon.fit("muon", workdir=old, **options)
+    said = capsys.readouterr()
+    assert "began before jaxdec corrected how Muon finds matrices" in said.err
+    assert "resuming at step 4 from this peer's own state" in said.out
     hub.adopt("store_3_muon")
     muon.fit("muon", **options)
     said = capsys.readouterr()
