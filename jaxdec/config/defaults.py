@@ -554,8 +554,8 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "checkpoint_minutes": (
         float,
-        "With the default engine, a checkpoint is also saved this many minutes after the previous "
-        "one. A job of several processes saves it at the next logging step.",
+        "A checkpoint is also saved this many minutes after the previous one. Several synchronous "
+        "processes notice that at the next logging step. Peers use outer.checkpoint_minutes.",
     ),
     "keep_every": (
         int,
@@ -570,7 +570,8 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "check_workdir": (
         True,
-        "Reject a workdir that was trained with a different model, loss, optimizer or data.",
+        "Reject a workdir that was trained with a different model, loss, optimizer or data. Also "
+        "reject processes whose loss or optimizer differs, and a new peer of a finished run.",
     ),
     "restore": (
         str,

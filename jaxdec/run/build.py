@@ -298,8 +298,7 @@ def _check(run: Run, *, checks_memory: bool) -> None:
     settings = run.settings
     if settings.graph_is_data or settings.has_masses:
         run.traffic.mean_bytes_sent()  # This reads and checks all graphs.
-    is_peer = settings.traits.uses_hub
-    precision.warn_of_dtype(run.program.objective, run.program.placement.device, is_peer=is_peer)
+    precision.warn_of_dtype(run.program.objective, run.program.placement.device)
     # The engine of one program checks the memory, once all processes have built the same run.
     is_later = settings.traits.is_one_program and (
         run.program.origin is None or jax.process_count() > 1

@@ -61,16 +61,11 @@ def with_loss_scale(objective: Objective, *, repeats: bool = True) -> Objective:
     return dataclasses.replace(objective, pure=pure, scales_loss=True, repeats_overflows=repeats)
 
 
-def warn_of_dtype(objective: Objective, device: jax.Device, *, is_peer: bool = False) -> None:
-    """Warns of bfloat16 on a device that lacks it, and of float16 on a peer."""
+def warn_of_dtype(objective: Objective, device: jax.Device) -> None:
+    """Warns of bfloat16 on a device that lacks it."""
     if lacks_bfloat16(device) and "bfloat16" in objective.product_dtypes:
         warn(
             f"the model's dtype is bfloat16, but a {device.device_kind} computes such products in "
             "float32, so they are rounded without being faster; use float16 "
             "(--config.model.dtype=float16), or on peers float32"
-        )
-    if is_peer and uses_float16(objective):
-        warn(
-            "the model's dtype is float16, but peers do not scale the loss, so small gradients "
-            "become zero; use float32 (--config.model.dtype=float32) or bfloat16"
         )

@@ -646,7 +646,6 @@ def test_weights_by_examples_need_a_dataset_with_a_size(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:the model.s dtype")
 def test_float16_is_refused_unless_the_user_scales_the_loss(hub, monkeypatch):
     monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
     options = dict(train=np.ones(128, np.float32), engine="peers", local_steps=2, nodes=2, steps=4)

@@ -73,7 +73,6 @@ def test_a_card_without_bfloat16_is_told_the_flag_for_float16(monkeypatch):
         build(config, abstract=True)
 
 
-@pytest.mark.filterwarnings("ignore:the model.s dtype")
 def test_peers_keep_no_scale():
     model, train = np.zeros((), np.float16), np.ones(128, np.float32)
     options = dict(train=train, engine="peers", local_steps=2)
