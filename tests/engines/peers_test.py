@@ -506,7 +506,7 @@ def test_a_lone_peer_trains_as_one_simulated_node_and_refuses_others(hub, tmp_pa
     assert result.summary["local_steps_taken"] == 22
     simulated = fit(engine="spmd")
     np.testing.assert_allclose(result.model["b"][...], simulated.model["b"][...], atol=1e-5)
-    late = fit(train={"x": 2 * program.X, "y": program.Y})
+    late = fit(train={"x": 2 * program.X, "y": program.Y}, check_workdir=False)
     assert (late.summary["local_steps_taken"], late.model["b"][...]) == (0, result.model["b"][...])
     assert late.history["train/loss"] == result.history["train/loss"]
     for changed, message in [
@@ -695,7 +695,7 @@ def test_peers_may_have_rows_of_different_lengths(hub, monkeypatch):
             return scale * jnp.mean(table[tokens] ** 2)
 
         options = dict(model=np.ones(2, "f"), optimizer="dsgd", fragments=1, steps=12)
-        return program.fit(loss, train=np.ones((16, length), int), **options)
+        return program.fit(loss, train=np.ones((16, length), int), check_workdir=False, **options)
 
     assert np.array_equal(fit(64).model, fit(16).model)
     with pytest.raises(ConfigError, match=r"the loss or model \(its"):
