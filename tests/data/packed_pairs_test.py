@@ -104,7 +104,7 @@ def test_resized_runs_continue_the_rows_of_the_first_one(name, seed):
         settings = resolve(config)
         parts = factories.make_partition(config, dataset)
         run = mock.Mock(config=config, settings=settings, dataset=dataset, parts=parts)
-        run.configure_mock(batch_shapes=1, budget=None, source_nodes=None)
+        run.configure_mock(batch_shapes=(None,), budget=None, source_nodes=None)
         run.node_batches = functools.partial(settings.batches, dataset, parts)
         return DataOrder(run, start, saved)
 

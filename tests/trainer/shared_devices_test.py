@@ -170,7 +170,7 @@ def test_local_work_stays_on_its_device(local):
 
 def nodes_per_device(**options):
     request = arguments.parse(W, loss, train=X, **dict(nodes=N, topology="ring") | options)
-    return request.build(None).program.placement.nodes_per_device
+    return request.build().program.placement.nodes_per_device
 
 
 def test_auto_shares_accelerators_unless_the_model_is_tiny(monkeypatch):

@@ -237,7 +237,7 @@ def test_deterministic_reaches_the_compiler(fields, monkeypatch):
     """An invalid option shows that the step is compiled with the options for its platform."""
     request = arguments.parse(WEIGHTS, loss, train=X, nodes=2, deterministic=True, **fields)
     monkeypatch.setattr(compiler, "IF_DETERMINISTIC", {"cpu": compiler.IF_DETERMINISTIC["gpu"]})
-    options = request.build(None).program.placement.compiler_options
+    options = request.build().program.placement.compiler_options
     assert options["xla_gpu_deterministic_ops"]
     assert np.isfinite(train(**fields, deterministic=True)).all()
     monkeypatch.setattr(compiler, "IF_DETERMINISTIC", {"cpu": {"xla_invalid": True}})
