@@ -8,8 +8,9 @@ import numpy as np
 from jaxdec import algorithms
 from jaxdec.algorithms import linear, stability
 from jaxdec.algorithms.linear import Step
-from jaxdec.topology import Topology, by_name, is_connected, iteration, lazy, spectrum, trees
-from jaxdec.topology.blocks import column_error, edges, is_row_stochastic_only
+from jaxdec.topology import Topology, by_name, iteration, lazy, spectrum, trees
+from jaxdec.topology.blocks import is_row_stochastic_only
+from jaxdec.topology.consensus import check_columns, check_connected
 from jaxdec.topology.core import TOLERANCE
 
 __all__ = [
@@ -200,7 +201,7 @@ def check(
     row = algorithms.TABLE[algorithm]
     if row.needs_tree and not trees.is_tree(topology):
         raise ValueError(f"{algorithm} needs a tree, but got {topology.name}; use binary_tree")
-    # A registered algorithm is warned by `Gossip` unless it pushes.
+    # A registered algorithm is refused by `Gossip` unless it pushes.
     may_push = row.push_sum or algorithm not in algorithms.table.BUILTIN
     if may_push and topology.column_stochastic and not row.needs_static_symmetric:
         check_connected(topology)
@@ -274,21 +275,6 @@ def check_outer(
         )
 
 
-def check_connected(topology: Topology) -> None:
-    """Raises ValueError unless every node can reach every other."""
-    if topology.means:
-        return
-    rounds = [edges(topology, phase) for phase in topology.distinct_phases]
-    adjacency = np.zeros((topology.n, topology.n), bool)
-    for each in rounds:
-        adjacency[each.receiver, each.source] = True
-    if not is_connected(adjacency):
-        raise ValueError(
-            f"{topology.name} is not connected over its period: some nodes cannot reach "
-            "others; add edges, or use ring or one_peer_exponential"
-        )
-
-
 def _check_mixing(algorithm: str, topology: Topology) -> None:
     """Raises ValueError unless the graph is connected and doubly stochastic."""
     check_connected(topology)
@@ -301,16 +287,6 @@ def _check_rows(algorithm: str, topology: Topology) -> None:
         raise ValueError(
             f"{topology.name} is only column-stochastic, so {algorithm} would not preserve the "
             "mean model; use the algorithm sgp, or a doubly stochastic graph"
-        )
-
-
-def check_columns(algorithm: str, topology: Topology) -> None:
-    """Raises ValueError unless the columns of each mixing matrix sum to one."""
-    if is_row_stochastic_only(topology):
-        raise ValueError(
-            f"{topology.name} is not doubly stochastic (a column sum is off by "
-            f"{column_error(topology):.2g}), so {algorithm} would not preserve the mean model; "
-            "make every column sum to one, as the Metropolis weights of from_networkx do"
         )
 
 

@@ -18,10 +18,8 @@ import jax.numpy as jnp
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jaxdec import stacking
-from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
 from jaxdec.gossip import shared_devices
-from jaxdec.gossip.wire import sum_dtype
 from jaxdec.xla import (
     compiler,
     cudnn,
@@ -291,8 +289,8 @@ def make_mesh(
 def stack(tree: PyTree, n: int) -> PyTree:
     """Replicates a pytree for `n` nodes.
 
-    Typed PRNG keys are not copied. Node i gets `fold_in(key, i)`, so dropout masks differ. Raw
-    keys, from `jax.random.PRNGKey`, are copied with a warning. An array on a mesh of `n` nodes
+    PRNG keys are not copied. Node i gets `fold_in(key, i)`, so dropout masks differ. A leaf with
+    the dtype and shape of a `jax.random.PRNGKey` counts as a key. An array on a mesh of `n` nodes
     keeps its sharding within a node, and each node holds only its own copy.
 
     Args:
@@ -302,13 +300,16 @@ def stack(tree: PyTree, n: int) -> PyTree:
     Returns:
       The tree with a leading axis of size `n` on every leaf.
 
+    Raises:
+      ValueError: If a leaf has the dtype and shape of several raw keys.
+
     Examples:
       >>> import jax.numpy as jnp
       >>> from jaxdec.nodes import stack
       >>> stack(jnp.ones(2), 3).shape
       (3, 2)
     """
-    stacking.warn_of_raw_keys(tree)
+    stacking.check_keys("tree", tree)
 
     def replicas(x: Any) -> jax.Array:
         mesh = getattr(getattr(x, "sharding", None), "mesh", None)
@@ -322,31 +323,26 @@ def stack(tree: PyTree, n: int) -> PyTree:
 def mean(tree: PyTree) -> PyTree:
     """Averages a stacked pytree over nodes.
 
-    Floats are summed in at least float32. The mean of integers is rounded, and is exact if all
-    nodes agree. PRNG keys and booleans are taken from node 0.
+    Floats are summed in at least float32, and PRNG keys are taken from node 0. Integers and
+    booleans keep their dtype if all nodes agree, and otherwise have a floating-point mean. Under
+    `jax.jit`, where a dtype cannot depend on values, integers are rounded, and booleans
+    are taken from node 0.
 
     Args:
       tree: A pytree whose leaves have a leading node axis.
 
     Returns:
-      The tree without the node axis, in the same dtypes.
+      The tree without the node axis.
 
     Examples:
       >>> import jax.numpy as jnp
       >>> from jaxdec.nodes import mean
       >>> mean(jnp.array([[1.0], [2.0]]))
       Array([1.5], dtype=float32)
+      >>> mean([jnp.array([0, 0, 0, 1]), jnp.array([7, 7, 7, 7])])
+      [Array(0.25, dtype=float32), Array(7, dtype=int32)]
     """
-
-    def leaf_mean(x: jax.Array) -> jax.Array:
-        if is_key(x) or x.dtype == bool:
-            return x[0]
-        if not jnp.issubdtype(x.dtype, jnp.integer):
-            return jnp.mean(x, axis=0, dtype=sum_dtype(x.dtype)).astype(x.dtype)
-        nearest = jnp.round(jnp.mean(x, axis=0, dtype=jnp.result_type(float))).astype(x.dtype)
-        return jnp.where(jnp.all(x == x[:1], axis=0), x[0], nearest)
-
-    return jax.tree.map(functools.partial(stacking.reduce, leaf_mean), tree)
+    return stacking.mean(jax.tree.map(stacking.float_if_unequal, tree))
 
 
 def shard(tree: PyTree, mesh: Mesh, specs: PyTree | None = None) -> PyTree:

@@ -8,6 +8,7 @@ import contextlib
 import functools
 import itertools
 import sys
+import weakref
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
@@ -23,15 +24,18 @@ from jaxdec import stacking, step_arguments
 from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
 from jaxdec.errors import print_warning, warn
-from jaxdec.gossip import drift, feedback, stacked, wire
+from jaxdec.gossip import drift, feedback, stacked, stale, wire
 from jaxdec.gossip.beside import StackedMixer
-from jaxdec.gossip.buffers import Buffers, warn_of_stale_references
-from jaxdec.nodes import mean, xla_options
+from jaxdec.gossip.buffers import Buffers
+from jaxdec.gossip.gossip import ALLOW
+from jaxdec.nodes import xla_options
+from jaxdec.stacking import on_device
 from jaxdec.topology import Topology
 from jaxdec.topology.core import most_exchanges
 from jaxdec.xla import (
     cache,
     cudnn,
+    donation,
     in_place,
     internals,
     jaxpr_edit,
@@ -59,6 +63,8 @@ class Nodes:
       topology: The communication graph, with one node per index of that axis.
       wire_dtype: The format of messages, as in `Gossip`. Gossip in "int2" or "int4" needs an
         undirected graph. With "int4", `algorithms.mean_gradients(nodes.gossip)` is an all-reduce.
+      allow_unstable: Whether to accept a graph, a momentum or a step with which the nodes can
+        diverge, never agree, or do not keep their mean.
 
     Attributes:
       gossip: The operator for `jaxdec.algorithms`, if the optimizer is to gossip. It supports
@@ -82,7 +88,14 @@ class Nodes:
       0.75 0.25
     """
 
-    def __init__(self, mesh: Mesh, topology: Topology, wire_dtype: DTypeLike | None = None):
+    def __init__(
+        self,
+        mesh: Mesh,
+        topology: Topology,
+        wire_dtype: DTypeLike | None = None,
+        *,
+        allow_unstable: bool = False,
+    ):
         if mesh.shape.get("node") != topology.n:
             raise ValueError(
                 f"mesh={dict(mesh.shape)} does not match {topology.name}; give the mesh an axis "
@@ -98,7 +111,9 @@ class Nodes:
         cudnn.register_rules()
         self.mesh = mesh
         self.n = topology.n
-        self.gossip = stacked.Stacked(topology, wire_dtype=wire_dtype, mesh=mesh)
+        self.gossip = stacked.Stacked(
+            topology, wire_dtype=wire_dtype, mesh=mesh, allow_unstable=allow_unstable
+        )
 
     def stack(self, state: PyTree) -> PyTree:
         """Gives each node a copy of a state, with its own PRNG keys. Sharding and offloading stay.
@@ -111,16 +126,15 @@ class Nodes:
           The state with a leading node axis on every array.
 
         Raises:
-          ValueError: If NNX modules share a parameter, which a pytree cannot express.
+          ValueError: If NNX modules share a parameter, which a pytree cannot express, or a leaf
+            has the dtype and shape of several raw keys.
         """
         _check_untied(state)
         arrays = static_leaves.hide(state)
-        stacking.warn_of_raw_keys(
-            jax.tree.map(lambda x: None if stacking.is_raw_key(x) else x, arrays)
-        )
+        stacking.check_keys("state", arrays)
 
         def copy(x: Any) -> Any:
-            return stacking.placed_copies(x, self.mesh, _NODE, _copies, _memory_kind(x))
+            return stacking.placed_copies(x, self.mesh, _NODE, _memory_kind(x))
 
         return static_leaves.show(jax.tree.map(copy, arrays))
 
@@ -141,7 +155,8 @@ class Nodes:
             X⁺ = step(X) + W X − X. Leave it out if the optimizer uses `nodes.gossip`.
           batch_axes: A prefix tree of `args`, with the axis to divide among the nodes. All nodes
             get the arguments marked None, and scalars, except that each gets its own PRNG keys.
-            A keyword argument takes the entry at its place in the signature, or else 0.
+            A keyword argument takes the entry at its place in the signature, or else 0. An array
+            that is not sharded over "node" needs an entry, unless all are one batch on one device.
           gossip_momentum: The momentum of the gossip of `params`, as in `algorithms.decentralize`.
           disable_passes: "second_stream" keeps gossip on the CUDA stream of a node's collectives.
             "overlap" leaves it to XLA when the hops of a delayed all-reduce start.
@@ -152,7 +167,7 @@ class Nodes:
           sends nothing. The first call checks the arguments and the traffic between nodes.
           It cannot run under an outer `jit` or `scan`, and under `vmap` only without buffers.
           With `params` in "int2" or "int4", or with momentum, the step keeps `step.buffers`. Save
-          and assign them for an exact resume, and call `step.reset()` after loading other weights.
+          and assign them for an exact resume. They start again if the state gets other weights.
 
         Raises:
           ValueError: If the graph does not suit the wire format or the momentum.
@@ -175,7 +190,8 @@ class Nodes:
           The tree without the node axis, sharded as before `stack`.
         """
         leaves, structure = jax.tree.flatten(_stacked_arrays("tree", tree, self.n))
-        means = jax.jit(_means, out_shardings=[_sharding(x, self.mesh) for x in leaves])(leaves)
+        program = jax.jit(_means, out_shardings=[_sharding(x, self.mesh) for x in leaves])
+        means = program(list(map(stacking.float_if_unequal, leaves)))
         return static_leaves.show(jax.tree.unflatten(structure, means))
 
     def consensus_distance(self, params: PyTree) -> jax.Array:
@@ -215,13 +231,16 @@ class Step:
         self.buffers: Buffers | None = None
         self.sent: list[jax.ShapeDtypeStruct] = []
         self.kind: stacked.Kind = "plain"
-        self._train_step = in_place.reporting(train_step, None, ())  # It warns of lost changes.
+        self._train_step = in_place.reporting(train_step, None, ())  # It refuses lost changes.
         self._params = params
         self._disabled = disabled
         self._mixer = None if params is None else StackedMixer(nodes.gossip, gossip_momentum)
         self._has_buffers = self._mixer is not None and self._mixer.has_buffers
-        self._gossiped: list[int] = []  # The arrays of the state that the optimizer sends.
+        self._gossiped: list[int] = []  # The arrays of the state that gossip sends, in order.
+        self._returned: list[weakref.ref[jax.Array]] = []  # Those arrays after the last call.
+        self._own_buffers: Buffers | None = None  # `buffers`, unless the user has assigned others.
         self._axes = functools.partial(step_arguments.prefix, batch_axes, train_step)
+        self._check_arguments = functools.partial(step_arguments.check, batch_axes, train_step)
         self._programs: dict[Any, Any] = {}
         self._checked: set[Any] = set()
         self._watch = drift.Watch(nodes.mesh)
@@ -249,15 +268,25 @@ class Step:
         layout = phase is None, structure, *(getattr(x, "sharding", None) for x in leaves)
         if layout not in self._checked and not internals.is_tracing():
             lowered = program.lower(state, buffers, arguments, seed)
-            step_arguments.check(self._axes(arguments), arguments, mesh)
+            self._check_arguments(arguments, mesh)
             traffic.check(lowered.compile(), mesh)  # The call below reuses this compilation.
-            warn_of_stale_references(state, self._gossiped)
             self._checked.add(layout)
+        gossip, is_concrete = self.nodes.gossip, not internals.is_tracing()
+        has_references = is_concrete and gossip.few_bits and self.kind != "all-reduce"
         with _explaining_outer_jit(), explaining_deleted((state, buffers, arguments)):
-            state, buffers, outputs = static_leaves.show(program(state, buffers, arguments, seed))
-        self.buffers = buffers or self.buffers
-        if self.kind == "all-reduce" and phase is not None and not internals.is_tracing():
-            self._watch.after_update(state)
+            if is_concrete:
+                self._watch.check(state)
+            if has_references:
+                state, buffers = self._refreshed(state, buffers)
+            arrays, buffers, outputs = program(state, buffers, arguments, seed)
+        if has_references:
+            self._returned = list(map(weakref.ref, self._sent_arrays(arrays)))
+        if buffers:
+            self.buffers = self._own_buffers = buffers
+        all_reduces = self.kind == "all-reduce" and phase is not None
+        if all_reduces and is_concrete and not gossip.allow_unstable:
+            self._watch.count_update()
+        state, outputs = static_leaves.show((arrays, outputs))
         return state if outputs is None else (state, *outputs)
 
     def reset(self, state: PyTree | None = None) -> None:
@@ -273,6 +302,7 @@ class Step:
             start = self._start(state)
             is_abstract = any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(state))
             self.buffers = start.eval_shape(state) if is_abstract else start(state)
+        self._own_buffers = self.buffers
 
     def lower(
         self, state: PyTree, *args: Any, phase: int | None, **kwargs: Any
@@ -299,7 +329,7 @@ class Step:
         if program is None:
             of_buffers = buffers and self._buffer_shardings(state)
             shardings = [_sharding(x, nodes.mesh, "node") for x in leaves]
-            program = self._programs[variant] = jax.jit(
+            program = self._programs[variant] = donation.Jit(
                 functools.partial(self._traced, round_, [x.spec for x in shardings]),
                 donate_argnums=(0, 1),
                 out_shardings=(jax.tree.unflatten(structure, shardings), of_buffers, None),
@@ -308,6 +338,33 @@ class Step:
         seed = np.uint32(phase or 0) if nodes.gossip.format(jnp.float32).draws else None
         return program, (state, buffers, static_leaves.hide(args), seed)
 
+    def _sent_arrays(self, state: PyTree) -> list[jax.Array]:
+        arrays = jax.tree.leaves(state)
+        return [arrays[i] for i in self._gossiped if i < len(arrays)]
+
+    def _refreshed(self, state: PyTree, buffers: Buffers | None) -> tuple[PyTree, Buffers | None]:
+        """Starts the references again if they belong to other weights than those of `state`."""
+        params = self._sent_arrays(state)
+        if [id(x()) for x in self._returned] == list(map(id, params)):
+            return state, buffers  # The usual step compares nothing on the devices.
+        if self._params is not None:
+            own = self.buffers if self.buffers is self._own_buffers else None
+            if own and stale.are_stale(params, jax.tree.leaves(own["references"])):
+                self.reset(state)
+            return state, buffers and self.buffers
+        leaves, structure = jax.tree.flatten(state)
+        places = stale.places_of_references(state)
+        held = [leaves[i] for i in places]
+        if stale.are_stale(params, held):
+            mixer = StackedMixer(self.nodes.gossip)
+            start = jax.jit(
+                lambda params: jax.tree.leaves(mixer.init(list(map(on_device, params)))),
+                out_shardings=[_sharding(x, self.nodes.mesh, "node") for x in held],
+            )
+            for i, x in zip(places, start(params), strict=True):
+                leaves[i] = x
+        return jax.tree.unflatten(structure, leaves), buffers
+
     def _start(self, state: PyTree) -> Any:
         """Returns the program that makes the first buffers from a state like this one."""
         return jax.jit(self._first_buffers, out_shardings=self._buffer_shardings(state))
@@ -315,7 +372,7 @@ class Step:
     def _first_buffers(self, state: PyTree) -> Buffers:
         assert self._mixer is not None
         arrays = jax.tree.leaves(state)
-        return self._mixer.init([_on_device(arrays[i]) for i in self._places(state)])
+        return self._mixer.init([on_device(arrays[i]) for i in self._places(state)])
 
     def _buffer_shardings(self, state: PyTree) -> Buffers:
         """Returns the sharding of each buffer, which is that of its parameter."""
@@ -349,8 +406,8 @@ class Step:
             raise ValueError("params is set, but the optimizer gossips too; leave out params")
         if not round_.sent and phase is not None:
             places = self._places(state)
-            sent = [_on_device(old[i]) for i in places]
-            updated = [_on_device(new[i]) for i in places]
+            sent = [on_device(old[i]) for i in places]
+            updated = [on_device(new[i]) for i in places]
             round_ = stacked.Round(phase, key, [round_.layout[i] for i in places])
             assert self._mixer is not None
             with stacked.current_round(round_):
@@ -366,7 +423,7 @@ class Step:
         return feedback.is_delayed(state) and "overlap" not in self._disabled
 
     def _checked_node(self, state: PyTree, args: Any) -> tuple[list[jax.Array], Any]:
-        """Calls `_one_node`, and warns if it does not suit gossip."""
+        """Calls `_one_node`, and checks that it suits gossip."""
         # Without `jit`, `vmap` would miss the arrays that a `shard_map` closes over.
         one_node = jax.jit(functools.partial(self._one_node))
         sends = stacked.current_round.value.phase is not None
@@ -374,12 +431,13 @@ class Step:
         paths, arrays = [p for p, _ in jax.tree.leaves_with_path(state)], jax.tree.leaves(state)
         traced = one_node.trace(state, args)
         found = step_check.read(traced, len(arrays), places)
-        self._gossiped = sorted(found.gossiped)
-        if found.repeated and not any(map(_accumulates, jax.tree.leaves(state, _accumulates))):
-            warn(
+        self._gossiped = places or found.gossiped or self._gossiped
+        accumulates = any(map(_accumulates, jax.tree.leaves(state, _accumulates)))
+        if found.repeated and not accumulates and not self.nodes.gossip.allow_unstable:
+            raise ValueError(
                 f"train_step updates state{keystr(paths[min(found.repeated)])} in a loop, so "
                 "params= mixes stale values, and training can diverge; make one update per call, "
-                "or replace params= by tx = jaxdec.algorithms.decentralize(tx, nodes.gossip)"
+                f"replace params= by jaxdec.algorithms.decentralize(tx, nodes.gossip), {ALLOW}"
             )
         frozen = [i for i in sorted(found.unchanged & {*places, *found.gossiped}) if arrays[i].size]
         trains = any(i not in found.unchanged and _is_inexact(x) for i, x in enumerate(arrays))
@@ -432,9 +490,9 @@ class Step:
         arrays, in_axes = [], list[int | None]()
         for path, x, axis in step_arguments.leaves(self._axes(args), args):
             if axis is None and (stacking.is_raw_key(x) or is_key(x)):
-                x = _divided(_copies(x, n), 0, mesh)[:, 0]
+                x = _divided(stacking.copies(x, n), 0, mesh)[:, 0]
             elif axis is None:
-                stacking.warn_of_raw_keys(x)
+                stacking.check_keys(step_arguments.name(path), x)
                 arrays.append(x)
                 in_axes.append(None)
                 continue
@@ -477,12 +535,6 @@ def _divided(x: jax.Array, axis: int, mesh: Mesh) -> jax.Array:
     return jax.lax.with_sharding_constraint(jnp.moveaxis(x.reshape(shape), axis, 0), sharding)
 
 
-def _copies(x: jax.Array, n: int) -> jax.Array:
-    if stacking.is_raw_key(x):
-        return jax.random.key_data(stacking.copies(jax.random.wrap_key_data(x), n))
-    return stacking.copies(x, n)
-
-
 def _memory_kind(x: Any) -> str | None:
     return getattr(getattr(x, "sharding", None), "memory_kind", None)
 
@@ -493,14 +545,8 @@ def _sharding(x: Any, mesh: Mesh, *leading: str) -> NamedSharding:
     return NamedSharding(mesh, spec, memory_kind=_memory_kind(x))
 
 
-def _on_device(x: jax.Array) -> jax.Array:
-    """Fetches a traced array if it is offloaded."""
-    device = jax.memory.Space.Device
-    return x if jax.typeof(x).memory_space == device else jax.device_put(x, device)
-
-
 def _means(arrays: list[jax.Array]) -> list[jax.Array]:
-    return mean(list(map(_on_device, arrays)))
+    return stacking.mean(list(map(on_device, arrays)))
 
 
 def _accumulates(x: Any) -> bool:
@@ -513,7 +559,7 @@ def _is_inexact(x: Any) -> bool:
 
 @jax.jit
 def _distance(arrays: list[jax.Array]) -> jax.Array:
-    wide = [_on_device(x).astype(wire.sum_dtype(x.dtype)) for x in arrays if _is_inexact(x)]
+    wide = [on_device(x).astype(wire.sum_dtype(x.dtype)) for x in arrays if _is_inexact(x)]
     return stacking.consensus_distance(wide)
 
 

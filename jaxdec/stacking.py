@@ -11,32 +11,28 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
-from jaxdec.errors import warn
+from jaxdec.gossip.wire import sum_dtype
 
 
 def copies(x: Any, n: int) -> jax.Array:
-    """Stacks `n` copies of an array. Of a typed PRNG key, node i gets `fold_in(key, i)`."""
+    """Stacks `n` copies of an array. Of a PRNG key, node i gets `fold_in(key, i)`."""
+    if is_raw_key(x):
+        return jax.random.key_data(copies(jax.random.wrap_key_data(x), n))
     if is_key(x):
         fold_in = functools.partial(jax.vmap(jax.random.fold_in, (0, None)), x.reshape(-1))
         return jax.vmap(fold_in)(jnp.arange(n)).reshape(n, *x.shape)
     return jnp.broadcast_to(x, (n, *jnp.shape(x)))
 
 
-def placed_copies(
-    x: Any,
-    mesh: Mesh,
-    axes: tuple[str, ...],
-    copy: Callable[[Any, int], jax.Array] = copies,
-    memory_kind: str | None = None,
-) -> Any:
-    """Returns `copy(x, n)` for the n nodes along `axes`, each of which makes only its own row."""
+def placed_copies(x: Any, mesh: Mesh, axes: tuple[str, ...], memory_kind: str | None = None) -> Any:
+    """Returns `copies(x, n)` for the n nodes along `axes`, each of which makes only its own row."""
     n = math.prod(mesh.shape[axis] for axis in axes)
     spec = inner_spec(x, mesh, axes)
     sharding = NamedSharding(mesh, PartitionSpec(axes, *spec), memory_kind=memory_kind)
     if isinstance(x, jax.ShapeDtypeStruct):
         return x.update(shape=(n, *x.shape), sharding=sharding)
     x = _put(x, NamedSharding(mesh, spec))
-    return jax.jit(copy, static_argnums=1, out_shardings=sharding)(x, n)
+    return jax.jit(copies, static_argnums=1, out_shardings=sharding)(x, n)
 
 
 def _put(x: Any, sharding: NamedSharding) -> jax.Array:
@@ -49,7 +45,50 @@ def _put(x: Any, sharding: NamedSharding) -> jax.Array:
     return jax.make_array_from_callback(x.shape, sharding, jax.device_get(x).__getitem__)
 
 
-def reduce(f: Callable[[jax.Array], jax.Array], x: jax.Array) -> jax.Array:
+def mean(tree: PyTree) -> PyTree:
+    """Averages over nodes and keeps each dtype. It rounds integers, and takes node 0's flags."""
+
+    def leaf_mean(x: jax.Array) -> jax.Array:
+        if _are_keys(x) or x.dtype == bool:
+            return x[0]
+        if not jnp.issubdtype(x.dtype, jnp.integer):
+            return jnp.mean(x, axis=0, dtype=sum_dtype(x.dtype)).astype(x.dtype)
+        nearest = jnp.round(jnp.mean(x, axis=0, dtype=jnp.result_type(float))).astype(x.dtype)
+        return jnp.where(jnp.all(x == x[:1], axis=0), x[0], nearest)
+
+    return jax.tree.map(functools.partial(_reduce, leaf_mean), tree)
+
+
+def float_if_unequal(x: jax.Array) -> jax.Array:
+    """Converts concrete integers or booleans that differ between nodes to floats."""
+    if isinstance(x, jax.core.Tracer) or _are_keys(x) or jnp.issubdtype(x.dtype, jnp.inexact):
+        return x
+    with jax.transfer_guard("allow"), jax.ensure_compile_time_eval():
+        return _as_float(x) if _are_unequal(x) else x
+
+
+@jax.jit
+def _are_unequal(x: jax.Array) -> jax.Array:
+    x = on_device(x)
+    return (x.min(0) != x.max(0)).any()
+
+
+@jax.jit
+def _as_float(x: jax.Array) -> jax.Array:
+    return on_device(x).astype(float)
+
+
+def on_device(x: jax.Array) -> jax.Array:
+    """Fetches a traced array if it is offloaded."""
+    device = jax.memory.Space.Device
+    return x if jax.typeof(x).memory_space == device else jax.device_put(x, device)
+
+
+def _are_keys(stacked: jax.Array) -> bool:
+    return is_key(stacked) or (_has_raw_keys(stacked) and stacked.ndim == 2)
+
+
+def _reduce(f: Callable[[jax.Array], jax.Array], x: jax.Array) -> jax.Array:
     """Returns `f(x)`, which removes the node axis. `f` may index it even if it is explicit."""
     if not isinstance(x, jax.Array) or not any(jax.typeof(x).sharding.spec[:1]):
         return f(x)
@@ -71,7 +110,7 @@ def inner_spec(x: Any, mesh: Mesh, axes: tuple[str, ...], start: int = 0) -> Par
     return PartitionSpec(*[*map(kept, spec, getattr(x, "shape", ()))][start:])
 
 
-def has_raw_keys(x: Any) -> bool:
+def _has_raw_keys(x: Any) -> bool:
     """Returns whether `x` looks like a result of `jax.random.PRNGKey`, or an array of them."""
     if getattr(x, "dtype", None) != jnp.uint32:
         return False
@@ -80,16 +119,17 @@ def has_raw_keys(x: Any) -> bool:
 
 def is_raw_key(x: Any) -> bool:
     """Returns whether `x` looks like one result of `jax.random.PRNGKey`."""
-    return has_raw_keys(x) and x.ndim == 1
+    return _has_raw_keys(x) and x.ndim == 1
 
 
-def warn_of_raw_keys(tree: PyTree) -> None:
-    """Warns if a tree that is copied to all nodes seems to hold raw PRNG keys."""
+def check_keys(name: str, tree: PyTree) -> None:
+    """Raises ValueError if an array for all nodes may be either several raw keys or a table."""
     for path, x in jax.tree.leaves_with_path(tree):
-        if has_raw_keys(x):
-            warn(
-                f"tree{jax.tree_util.keystr(path)} looks like raw PRNG keys, with which all nodes "
-                "draw the same numbers; use jax.random.key instead of jax.random.PRNGKey"
+        if _has_raw_keys(x) and x.ndim > 1:
+            raise ValueError(
+                f"{name}{jax.tree_util.keystr(path)} is uint32{list(x.shape)} like raw PRNG keys, "
+                "with which all nodes would draw the same numbers; use jax.random.key instead of "
+                "jax.random.PRNGKey, or give other data another dtype or shape"
             )
 
 

@@ -12,21 +12,22 @@ from jax.tree_util import KeyPath, keystr
 
 from jaxdec import stacking
 from jaxdec._arrays import is_key
-from jaxdec.errors import warn
 from jaxdec.xla import replicated
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]  # Those after the state, and the keywords.
 
 
-def prefix(batch_axes: Any, train_step: Callable[..., Any], arguments: Arguments) -> Any:
-    """Returns `batch_axes` as a prefix tree. A keyword takes its parameter's entry, or 0."""
+def prefix(
+    batch_axes: Any, train_step: Callable[..., Any], arguments: Arguments, default: int | None = 0
+) -> Any:
+    """Returns `batch_axes` as a prefix tree. A keyword without an entry takes `default`."""
     if not isinstance(batch_axes, tuple | list):
         return batch_axes
     args, kwargs = arguments
     names = list(inspect.signature(train_step).parameters)[1:] if kwargs else []
     by_name = dict(zip(names, batch_axes, strict=False))
     positional = batch_axes[: len(args)] if len(batch_axes) <= len(names) else batch_axes
-    return tuple(positional), {key: by_name.get(key, 0) for key in kwargs}
+    return tuple(positional), {key: by_name.get(key, default) for key in kwargs}
 
 
 def leaves(axes: Any, arguments: Arguments) -> list[tuple[KeyPath, Any, int | None]]:
@@ -43,13 +44,20 @@ def name(path: KeyPath) -> str:
     return ("args", "kwargs")[path[0].idx] + keystr(path[1:])
 
 
-def check(axes: Any, arguments: Arguments, mesh: Mesh) -> None:
-    """Warns of arrays that will be divided, although their sharding does not divide them.
+def check(
+    batch_axes: Any, train_step: Callable[..., Any], arguments: Arguments, mesh: Mesh
+) -> None:
+    """Checks the arrays that will be divided, although their sharding does not divide them.
 
     Raises:
-      ValueError: If such an array differs between processes, so that rows would be lost.
+      ValueError: If such an array has no entry in `batch_axes`, and so may be a table, or if it
+        differs between processes, so that rows would be lost.
     """
+    axes = prefix(batch_axes, train_step, arguments)
     divided = [(path, x, axis) for path, x, axis in leaves(axes, arguments) if axis is not None]
+    has_entries = isinstance(batch_axes, tuple | list)
+    entries = prefix(batch_axes, train_step, arguments, default=None) if has_entries else None
+    named = {path for path, _, axis in leaves(entries, arguments) if axis is not None}
     if not mesh.is_multi_process:
         is_placed = any(isinstance(x, jax.Array) and len(x.devices()) > 1 for _, x, _ in divided)
         if not is_placed and len({x.shape[axis] for _, x, axis in divided}) == 1:
@@ -65,10 +73,11 @@ def check(axes: Any, arguments: Arguments, mesh: Mesh) -> None:
             raise ValueError(
                 f"{problem}, but hosts hold different rows, which would be lost; {remedy}"
             )
-        warn(
-            f"{problem}, but each node gets only its part; {remedy}, or share the argument with "
-            "None in batch_axes"
-        )
+        if path not in named:
+            raise ValueError(
+                f"{problem}, but each node would get only its part; {remedy}, or give each "
+                f"argument an entry in batch_axes, where None shares it and {axis} divides it"
+            )
 
 
 def _is_sharded_by_node(x: Any, axis: int, mesh: Mesh) -> bool:

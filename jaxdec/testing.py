@@ -72,7 +72,9 @@ def check_algorithm(
         else algorithm
     )
     with jax.enable_x64(True):
-        tx = make(Gossip(topology), optax.constant_schedule(_RATE), **hyperparameters)
+        tx = make(
+            Gossip(topology, allow_unstable=True), optax.constant_schedule(_RATE), **hyperparameters
+        )
         problem = _Problem(keywords.tolerant(tx), topology, params)
         args, longest = problem.keywords_and_period()
         if keywords.STEP not in args:

@@ -208,12 +208,12 @@ def test_stacked_keys_keep_their_shape_and_are_all_distinct():
 
 
 @pytest.mark.parametrize("dtype", [np.int8, np.int32, np.uint32])
-def test_the_mean_of_integers_is_exact_where_nodes_agree(dtype):
+def test_the_mean_of_integers_is_exact_and_keeps_its_dtype_if_nodes_agree(dtype):
     large = np.iinfo(dtype).max // 2  # float32 would round it
-    mean = jaxdec.nodes.mean(np.asarray([[large, 1], [large, 2], [large, 6]], dtype))
-    np.testing.assert_array_equal(mean, np.asarray([large, 3], dtype))
-    assert mean.dtype == dtype
-    assert jaxdec.nodes.mean(np.asarray([True, True]))
+    same, counts = jaxdec.nodes.mean([np.full(4, large, dtype), np.asarray([0, 0, 0, 1], dtype)])
+    assert (int(same), same.dtype, counts) == (large, dtype, 0.25)
+    same, flags = jaxdec.nodes.mean([np.ones(2, bool), np.asarray([False, True])])
+    assert (same.dtype, flags) == (bool, 0.5)
 
 
 def _until_large(x):
@@ -332,9 +332,9 @@ def test_nnx_objects_that_are_returned_stay_unchanged():
     assert (model.calls.tolist(), new.calls.tolist()) == ([0] * 4, [1] * 4)
 
 
-def test_a_change_to_a_shared_nnx_object_warns():
+def test_a_change_to_a_shared_nnx_object_is_refused():
     step = jaxdec.nodes.simulate(lambda model, x: model(x), (None, 0), donate_argnums=())
-    with pytest.warns(UserWarning, match="changes .calls of an NNX object that all nodes share"):
+    with pytest.raises(ValueError, match=r"changes \.calls of an NNX object that all nodes share"):
         step(Net(), ROWS)
 
 
@@ -364,10 +364,13 @@ def test_a_state_from_a_mesh_without_nodes_keeps_its_sharding():
     assert jaxdec.nodes.shard(placed[:1], jaxdec.nodes.make_mesh(1, model=8)).is_fully_replicated
 
 
-@pytest.mark.parametrize("shape", [(), (3,)])
-def test_stacking_raw_keys_warns(shape):
-    with pytest.warns(UserWarning, match=r"tree\['rng'\] looks like raw PRNG keys"):
-        jaxdec.nodes.stack({"rng": jax.random.split(jax.random.PRNGKey(0), shape)}, 4)
+def test_nodes_get_their_own_raw_key():
+    key = jax.random.PRNGKey(0)
+    stacked = jaxdec.nodes.stack(key, 4)
+    np.testing.assert_array_equal(stacked, [jax.random.fold_in(key, i) for i in range(4)])
+    np.testing.assert_array_equal(jaxdec.nodes.mean(stacked), stacked[0], strict=True)
+    with pytest.raises(ValueError, match=r"tree\['rng'\] is uint32\[3, 2\] like raw PRNG keys"):
+        jaxdec.nodes.stack({"rng": jax.random.split(key, 3)}, 4)
 
 
 def test_an_error_about_shardings_names_the_alternative():

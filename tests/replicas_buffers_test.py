@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from jax.sharding import AxisType
 
 from jaxdec import algorithms, topology
+from jaxdec.gossip import stale
 from tests.references import few_bits as few_bits_reference
 from tests.support import hlo, own_loops, seeds
 from tests.support.own_loops import PAIRS, descent, floats, make, put, same
@@ -84,7 +85,6 @@ def spreads(step, events):
             step.buffers = None
         elif event == "load":
             X = noise(3, t)[[0] * 4]
-            step.reset()
         before, X = X, advance(step, X, noise(1, t), t)
         found.append(np.linalg.norm(X - X.mean(0)))
         for phase, [held] in enumerate(jax.device_get(step.buffers.get("references", []))):
@@ -201,13 +201,23 @@ def test_a_step_without_buffers_runs_under_vmap(params):
             np.testing.assert_allclose(x[i], y, rtol=1e-6)
 
 
-def test_weights_that_are_loaded_after_the_optimizers_references_get_a_warning():
-    nodes = make(PAIRS, wire_dtype="int2")
-    tx = algorithms.decentralize(optax.sgd(0.1), nodes.gossip)
-    random, loaded = noise(0)[:2]
-    with pytest.warns(UserWarning, match="link_references are far"):
-        nodes.jit(descent(tx))(nodes.stack((loaded, tx.init(random))), noise(1).ravel(), phase=None)
-    nodes.jit(descent(tx))(nodes.stack((loaded, tx.init(loaded))), noise(1).ravel(), phase=None)
+@pytest.mark.parametrize(
+    ("in_optimizer", "kind"), [(False, AxisType.Auto), (True, AxisType.Explicit)]
+)
+def test_loaded_weights_restart_the_references(in_optimizer, kind, monkeypatch):
+    nodes, tx = make(PAIRS, kind, wire_dtype="int2"), optax.sgd(0.01)
+    tx = algorithms.decentralize(tx, nodes.gossip) if in_optimizer else tx
+    step = nodes.jit(descent(tx), None if in_optimizer else lambda state: state[0])
+    loaded, targets = noise(0)[0] + 0.01 * noise(1), noise(2).ravel()
+    _, used = step(nodes.stack((noise(3)[0], tx.init(noise(3)[0]))), targets, phase=0)
+    found = []
+    for opt_state in used, nodes.stack(tx.init(loaded.mean(0))):
+        state = step((put(nodes, loaded, "node"), opt_state), targets, phase=0)
+        with monkeypatch.context() as patch:
+            patch.delattr(stale, "are_stale")  # A step on its own result compares nothing.
+            found.append(np.asarray(step(state, targets, phase=1)[0]))
+        step.reset()
+    few_bits_reference.assert_close(*found)
 
 
 def test_an_evaluation_divides_its_batch_even_if_the_model_constrains_it():

@@ -68,7 +68,7 @@ def test_microbatches_in_the_advised_order_follow_numpy():
     assert_follows_numpy(found, [TARGETS.mean(0)] * 3)
 
 
-def test_microbatches_that_miss_the_all_reduce_are_reported(monkeypatch):
+def test_microbatches_that_miss_the_all_reduce_are_refused(monkeypatch):
     monkeypatch.setattr(drift, "_EVERY", 1)
-    with pytest.warns(UserWarning, match="with phase=None accumulate first"):
-        train(lambda gossip: delayed_allreduce(optax.MultiSteps(SGD, 2), gossip), [None, 0] * 2)
+    with pytest.raises(ValueError, match="with phase=None accumulate first"):
+        train(lambda gossip: delayed_allreduce(optax.MultiSteps(SGD, 2), gossip), [None, 0] * 3)

@@ -65,11 +65,10 @@ def compare_after_every_update(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_projection_after_the_update_is_reported_once():
+def test_a_projection_after_the_update_is_refused():
     advice = r"state\['params'\]\['v'\] differs .* into the optimizer that delayed_allreduce wraps"
-    with pytest.warns(UserWarning, match=advice) as caught:
+    with pytest.raises(ValueError, match=advice):
         train(delayed(SGD), edit=unit_rows)
-    assert len(caught) == 1
 
 
 @pytest.mark.slow
@@ -77,8 +76,8 @@ def test_a_fixed_copy_of_the_parameters_does_not_hide_an_edit_when_steps_are_sma
     def own_rescaling(w):
         return w * (1 + 1e4 * (w - START["w"]).mean())
 
-    with pytest.warns(UserWarning, match="by more than their look-ahead"):
-        train(delayed(optax.sgd(1e-4)), [0], own_rescaling, params={"w": START["w"]})
+    with pytest.raises(ValueError, match="by more than their look-ahead"):
+        train(delayed(optax.sgd(1e-4)), [0, 1], own_rescaling, params={"w": START["w"]})
 
 
 @pytest.mark.slow
@@ -92,9 +91,9 @@ def test_a_projection_inside_the_optimizer_keeps_one_model_on_the_constraint():
 
 
 @pytest.mark.slow
-def test_microbatches_inside_are_reported_even_if_the_optimizer_has_no_state():
-    with pytest.warns(UserWarning, match="with phase=None accumulate first"):
-        train(delayed(optax.MultiSteps(SGD, 2)), [None, 0] * 2)
+def test_microbatches_inside_are_refused_even_if_the_optimizer_has_no_state():
+    with pytest.raises(ValueError, match="with phase=None accumulate first"):
+        train(delayed(optax.MultiSteps(SGD, 2)), [None, 0] * 3)
 
 
 @pytest.mark.slow

@@ -156,15 +156,16 @@ def test_gossip_trips_neither_a_transfer_guard_nor_a_warning(graph, wire_dtype):
 
 
 @pytest.mark.parametrize("place", ["replicated", "data", "other axis", "numpy", "all numpy"])
-def test_a_table_is_not_cut_without_a_warning(place):
+def test_a_table_is_not_cut_unless_batch_axes_says_so(place):
     nodes, table, rows = make(), normal(16, 4), np.ones(8, np.int32)
     specs = {"replicated": (), "data": ("data",), "other axis": (None, "node")}
     placed = put(nodes, table, *specs[place]) if place in specs else table
     rows = rows if place == "all numpy" else put(nodes, rows, BOTH)
     step = functools.partial(nodes.jit, lambda w, rows, table: (w, table[rows].mean(0)), same)
-    with pytest.warns(UserWarning, match="None in batch_axes") as caught:
+    with pytest.raises(ValueError, match="an entry in batch_axes, where None shares it"):
         step()(stacked_rows(), rows, placed, phase=None)
-    assert "args[1] has shape (16, 4)" in str(caught[-1].message)
+    _, found = step((0, 0))(stacked_rows(), rows, placed, phase=None)
+    np.testing.assert_allclose(found, table[1::4])
     _, found = step((0, None))(stacked_rows(), rows, placed, phase=None)
     np.testing.assert_allclose(found, [table[1]] * 4)
 
@@ -243,9 +244,11 @@ LOOPS = {
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_several_updates_in_a_call_warn(loop):
-    with pytest.warns(UserWarning, match=r"updates state\[0\] in a loop.*decentralize"):
+def test_several_updates_in_a_call_are_refused(loop):
+    with pytest.raises(ValueError, match=r"updates state\[0\] in a loop.*decentralize"):
         lower(make(), LOOPS[loop])
+    if loop == "scan":
+        lower(make(allow_unstable=True), scan)
 
 
 def test_the_remedy_mixes_in_each_update_of_a_loop():

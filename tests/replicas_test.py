@@ -278,7 +278,8 @@ def test_nodes_get_their_own_keys_and_share_other_arguments(kind, key):
     assert len(np.unique(draws)) == 8
     np.testing.assert_array_equal(shared, np.full((4, 3), 2))
     mask, _, count, _ = nodes.mean(state)
-    assert (mask.tolist(), int(count)) == ([1, -np.inf], 7)
+    assert (mask.tolist(), int(count), count.dtype) == ([1, -np.inf], 7, np.int32)
+    assert nodes.mean(put(nodes, np.int32([0, 0, 0, 1]), "node")) == 0.25
 
 
 REFUSED = {
@@ -326,10 +327,10 @@ def test_a_mistake_is_explained(message):
         MISTAKES[message](nodes, nodes.stack(1.0))
 
 
-def test_a_lost_change_to_an_nnx_argument_warns():
+def test_a_lost_change_to_an_nnx_argument_is_refused():
     nodes = make()
     step = nodes.jit(lambda x, rngs: x + rngs.normal(), same)
-    with pytest.warns(UserWarning, match="the change is lost"):
+    with pytest.raises(ValueError, match="the change would be lost"):
         step.lower(nodes.stack(1.0), nnx.Rngs(0), phase=0)
 
 

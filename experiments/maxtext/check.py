@@ -101,9 +101,9 @@ def check_one_process(folder: pathlib.Path) -> None:
     ):
         path = f"load_full_state_path={folder / source}/checkpoints/{LAST}/items"
         np.testing.assert_allclose(loss(module, folder, name, path, *switch, *more), expected, 1e-5)
-        assert "was saved with" not in (folder / f"{name}.log").read_text()
 
-    loss(GOSSIP, folder, "scaled", *more)
+    with job(GOSSIP, folder, "scaled", *more, size=1) as [process]:
+        assert process.wait(TIMEOUT)
     assert "was saved with scale_to_nodes=True" in (folder / "scaled.log").read_text()
 
 

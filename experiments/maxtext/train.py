@@ -122,7 +122,6 @@ class Run:
 
     def get_mesh_from_config(self, theirs: Callable, config: Any, *args: Any) -> jax.sharding.Mesh:
         check(config, self.delayed)
-        self.loaded = config.load_full_state_path
         self.nodes = make_nodes(theirs(config, *args), self.delayed)
         return self.nodes.mesh
 
@@ -184,9 +183,16 @@ class Run:
 
     def evaluate(self, state: nnx.State, batch: Any) -> Any:
         if self.mean_model is None:
-            self.mean_model = self.nodes.stack(self.nodes.mean(state.model))
+            self.mean_model = self.nodes.stack(self.mean(state.model))
         self.mean_model, metrics = self.eval_step(self.mean_model, batch, phase=None)
         return _of_all_nodes(metrics)
+
+    def mean(self, state: nnx.State) -> nnx.State:
+        """Returns the mean in MaxText's dtypes, also of counters that differ between nodes."""
+        mean = self.nodes.mean(state)
+        return jax.tree.map(
+            lambda m, x: m if m.dtype == x.dtype else m.astype(x.dtype), mean, state
+        )
 
     def start(self, state: nnx.State) -> None:
         """Gives each node its own saved state, or else a copy of MaxText's."""
@@ -198,8 +204,6 @@ class Run:
         folder = self.manager and self.manager.directory / str(saved)
         if folder and folder.exists():
             self.check_rule(folder)
-        elif self.loaded:
-            self.check_rule(epath.Path(self.loaded.rstrip("/").removesuffix("/items")))
         if not folder or not (folder / self.item).exists():
             max_logging.log(f"jaxdec: {self.nodes.n} nodes start from one model")
             return
@@ -211,14 +215,15 @@ class Run:
         max_logging.log(f"jaxdec: {self.nodes.n} nodes resume with their own states")
 
     def check_rule(self, folder: epath.Path) -> None:
-        """Warns if the nodes that wrote a checkpoint had the other value of `scale_to_nodes`."""
+        """Refuses to resume from nodes that had the other value of `scale_to_nodes`."""
         if self.delayed or not any(folder.glob("nodes_*")):  # All-reduces suit both values.
             return
         saved = checkpointing.load_checkpoint_metadata(str(folder)).get("scale_to_nodes", False)
         if saved != self.scale_to_nodes:
-            max_logging.warning(
-                f"jaxdec: {folder} was saved with scale_to_nodes={saved}, so the size of the steps "
-                f"will change; {'pass' if saved else 'leave out'} --scale_to_nodes to keep it"
+            raise SystemExit(
+                f"error: {folder} was saved with scale_to_nodes={saved}, so the size of the steps "
+                f"would change; {'pass' if saved else 'leave out'} --scale_to_nodes, or load it "
+                "into a new run with load_full_state_path"
             )
 
     @property
@@ -237,7 +242,7 @@ class Run:
 
     def save(self, write: Callable, step: int, items: dict[str, Any], **options: Any) -> Any:
         """Saves the mean where plain MaxText reads it, and the nodes' own states beside it."""
-        mean = train_state_nnx.to_checkpoint_dict(self.nodes.mean(self.state))
+        mean = train_state_nnx.to_checkpoint_dict(self.mean(self.state))
         options["custom_metadata"] |= {"scale_to_nodes": self.scale_to_nodes}
         return write(step, items | {"items": mean, self.item: self.own()}, **options)
 
@@ -245,7 +250,7 @@ class Run:
         self, theirs: Callable, manager: Any, state: nnx.State, config: Any, data: Any, *step: int
     ) -> None:
         # The last save reads its step from the state.
-        theirs(manager, state if step else self.nodes.mean(state), config, data, *step)
+        theirs(manager, state if step else self.mean(state), config, data, *step)
 
 
 @jax.jit

@@ -104,6 +104,7 @@ def stepped(
       gossip: The operator that `step_fn` calls. It supplies `explicit_phase` and the safeguards.
     """
     if gossip is not None:
+        gossip.check_graph()
         explicit_phase = gossip.explicit_phase
         step_fn = keep_overflow(step_fn, gossip)
 

@@ -67,7 +67,7 @@ def d2_dmsgd(
       [1. 1.]
     """
     core = _d2("d2_dmsgd", gossip, learning_rate, momentum, lazy=False)
-    stability.warn_if_unstable("d2_dmsgd", gossip, linear.d2, momentum)
+    stability.check("d2_dmsgd", gossip, linear.d2, momentum)
     return blocks.prepared(core, weight_decay, clip_norm, decay)
 
 
@@ -110,7 +110,7 @@ def exact_diffusion(
       [0.75 1.25]
     """
     core = _d2("exact_diffusion", gossip, learning_rate, momentum, lazy=True)
-    stability.warn_if_unstable("exact_diffusion", gossip, linear.exact_diffusion, momentum)
+    stability.check("exact_diffusion", gossip, linear.exact_diffusion, momentum)
     return blocks.prepared(core, weight_decay, clip_norm, decay)
 
 

@@ -11,7 +11,6 @@ import jax.numpy as jnp
 import optax
 
 from jaxdec.algorithms import blocks, linear, stability
-from jaxdec.errors import warn
 from jaxdec.gossip import Gossip
 from jaxdec.gossip.buffers import Buffers, Mixer
 
@@ -80,7 +79,7 @@ def decentlam(
       wrapped by `nodes.simulate` or `nodes.on_mesh`.
 
     Raises:
-      ValueError: If a hyperparameter is out of range, or can diverge with the wire format.
+      ValueError: If a hyperparameter is out of range, or can diverge with the graph or wire format.
 
     Examples:
       >>> import jax.numpy as jnp, jaxdec
@@ -96,10 +95,7 @@ def decentlam(
     blocks.check_order(order)
     transition = linear.decentlam_nesterov if nesterov else linear.decentlam
     _check_rounding(gossip, momentum, nesterov)
-    if problem := stability.instability("decentlam", gossip, transition, momentum):
-        if gossip.few_bits:
-            raise ValueError(problem)
-        warn(problem)
+    stability.check("decentlam", gossip, transition, momentum)
     mixer = Mixer(gossip)
     state_type = RescaledState if rescale_momentum else DecentlamState
 

@@ -18,6 +18,7 @@ from jaxdec.algorithms.decentralize import combined
 from jaxdec.algorithms.table import Row
 from jaxdec.gossip import Gossip, packing, sparse, wire
 from jaxdec.gossip.buffers import Mixer
+from jaxdec.gossip.gossip import ALLOW
 
 __all__ = ["diloco", "fedavg", "gasloc", "local_sgd", "nesterov", "noloco", "sparseloco"]
 
@@ -52,6 +53,7 @@ def nesterov(
       >>> tx = jaxdec.algorithms.local_steps(optax.adamw(1e-3), outer, every=30)
     """
     blocks.check_momentum(momentum=momentum)
+    _check_rate(gossip, learning_rate, momentum)
     sgd = optax.sgd(learning_rate, momentum, nesterov=True)
     return combined(sgd, Mixer(gossip, plain=True), "atc")
 
@@ -95,6 +97,7 @@ def diloco(
     if not gossip.slices_means or gossip.topology.outer is not None:
         return nesterov(gossip, learning_rate, momentum)
     blocks.check_momentum(momentum=momentum)
+    _check_rate(gossip, learning_rate, momentum)
     sgd = optax.sgd(learning_rate, momentum, nesterov=True)
 
     def init_fn(params: optax.Params) -> optax.OptState:
@@ -120,6 +123,17 @@ def diloco(
 
 def _wide_zeros(params: optax.Params) -> optax.Updates:
     return jax.tree.map(lambda x: jnp.zeros_like(x, wire.sum_dtype(jnp.result_type(x))), params)
+
+
+def _check_rate(gossip: Gossip, rate: optax.ScalarOrSchedule, momentum: float) -> None:
+    """Refuses a rate that is unstable even without a delay. See `outer_rates`."""
+    if gossip.checks_stability and isinstance(rate, int | float) and not blocks.is_traced(momentum):
+        limit = 2 * (1 + momentum) / (1 + 2 * momentum)
+        if rate > limit:
+            raise ValueError(
+                f"the outer learning_rate={rate:g} with momentum {momentum:g} is unstable; use a "
+                f"rate below {limit:.3g}; {ALLOW}"
+            )
 
 
 def _need_complete(name: str, gossip: Gossip) -> None:
@@ -233,6 +247,7 @@ def local_sgd(
       >>> outer = jaxdec.algorithms.outer.local_sgd(gossip)
       >>> tx = jaxdec.algorithms.local_steps(optax.adamw(1e-3), outer, every=30)
     """
+    _check_rate(gossip, learning_rate, 0.0)
     return combined(optax.sgd(learning_rate), Mixer(gossip, plain=True), "atc")
 
 
@@ -294,7 +309,7 @@ def noloco(
     """
     blocks.check_momentum(momentum=momentum)
     if isinstance(learning_rate, int | float):
-        stability.warn_if_unstable("noloco", gossip, linear.noloco(learning_rate), momentum)
+        stability.check("noloco", gossip, linear.noloco(learning_rate), momentum)
 
     def step_fn(
         gradient: optax.Updates,
@@ -341,7 +356,7 @@ def gasloc(
       >>> tx = jaxdec.algorithms.local_steps(optax.adamw(1e-3), outer, every=30)
     """
     blocks.check_momentum(momentum=momentum)
-    stability.warn_if_unstable("gasloc", gossip, linear.decentlam, momentum)
+    stability.check("gasloc", gossip, linear.decentlam, momentum)
 
     def step_fn(
         gradient: optax.Updates,

@@ -63,7 +63,7 @@ def growth(rate: float, momentum: float, every: int, delay: int = 0) -> float:
 
 
 def instability(rate: float, momentum: float, every: int, delay: int = 0) -> str | None:
-    """Returns a warning if η and μ are unstable with this delay, and otherwise None.
+    """Explains why η and μ are unstable with this delay, or returns None if they are stable.
 
     Examples:
       >>> instability(0.7, 0.9, every=30, delay=30) is None

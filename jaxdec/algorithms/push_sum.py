@@ -63,6 +63,7 @@ def push_sum(
       [ 6. 10.] [0.75 1.25]
     """
     check("push_sum", gossip)
+    gossip.check_graph()
     inner_ = optax.with_extra_args_support(inner)
 
     def init_fn(params: optax.Params) -> PushSumState:

@@ -60,7 +60,7 @@ def qg_dmsgd(
     """
     mu_ = momentum if mu is None else mu
     blocks.check_momentum(momentum=momentum, mu=mu_)
-    stability.warn_if_unstable("qg_dmsgd", gossip, linear.quasi_global, momentum, mu_)
+    stability.check("qg_dmsgd", gossip, linear.quasi_global, momentum, mu_)
 
     def init_fn(params: optax.Params) -> QgDmsgdState:
         return QgDmsgdState(optax.tree.zeros_like(params))

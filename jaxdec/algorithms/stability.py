@@ -4,45 +4,32 @@ from collections.abc import Callable
 
 from jaxdec.algorithms.blocks import is_traced
 from jaxdec.algorithms.linear import Step
-from jaxdec.errors import warn
 from jaxdec.gossip import Gossip
-from jaxdec.topology import Topology, blocks, iteration
+from jaxdec.gossip.gossip import ALLOW
+from jaxdec.topology import Topology, iteration
 from jaxdec.topology.core import TOLERANCE
 
 # A radius of exactly one, as on a disconnected graph, is computed with an error below this margin.
 _GROWS = 1 + 1e-6
 
 
-def warn_if_unstable(
-    name: str, gossip: Gossip, step: Step, momentum: float, mu: float = 0.0
-) -> None:
-    """Warns if the algorithm `name`, whose transition matrix is `step`, drives the nodes apart."""
-    if problem := instability(name, gossip, step, momentum, mu):
-        warn(problem)
+def check(name: str, gossip: Gossip, step: Step, momentum: float, mu: float = 0.0) -> None:
+    """Raises ValueError if the algorithm, whose transition matrix is `step`, drives nodes apart.
 
-
-def instability(
-    name: str, gossip: Gossip, step: Step, momentum: float, mu: float = 0.0
-) -> str | None:
-    """Returns the message of `warn_if_unstable`, or None.
-
-    Traced coefficients cannot be checked. Graphs whose analysis would be slow, because they are
-    large and irregular, are left to `analysis.check`.
+    Traced coefficients cannot be checked.
     """
     topology = gossip.topology
-    if not gossip.safeguards or is_traced(momentum) or is_traced(mu):
-        return None
-    if topology.n == 1 or blocks.width(topology.outer or topology) > iteration.MANY:
-        return None
+    if not gossip.checks_stability or is_traced(momentum) or is_traced(mu) or topology.n == 1:
+        return
     radius = radii(step, topology, float(mu))
     if (growth := radius(float(momentum))) > _GROWS:
         largest = int(100 * largest_stable(radius)) / 100
         lower = f"a momentum up to {largest:g}, or " if 0 < largest < momentum else ""
-        return (
+        raise ValueError(
             f"{name} with momentum={momentum:g} is unstable on {topology.name}: differences "
-            f"between nodes grow by a factor of {growth:.4f} per step; use {lower}a lazy ring"
+            f"between nodes grow by a factor of {growth:.4f} per step; use {lower}a lazy ring; "
+            f"{ALLOW}"
         )
-    return None
 
 
 def bind_momentum(step: Step, beta: float, mu: float | None) -> iteration.Step:

@@ -66,6 +66,7 @@ def make_gossip(
             by_permutes=by_permutes,
             explicit_phase=True,
             safeguards=False,
+            allow_unstable=settings.config.allow_unstable,
             always_sums=settings.has_masses,  # An absent node could not average its slice.
         )
 

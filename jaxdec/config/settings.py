@@ -454,7 +454,7 @@ def _balanced(settings: Settings) -> Settings:
         for phase in graph.distinct_phases:
             changing.check_can_be_undirected(changing.as_matrix(graph, phase), graph.name)
         if not settings.config.allow_unstable:
-            errors.warn(
+            raise errors.ConfigError(
                 f"{graph.name} is not doubly stochastic, so participation and weight_nodes change "
                 "its self-weights too; make every column sum to one, or set allow_unstable=True"
             )

@@ -8,7 +8,7 @@ from ml_collections import ConfigDict
 from jaxdec import algorithms, analysis, errors
 from jaxdec import topology as topologies
 from jaxdec.distributed import engine_table
-from jaxdec.topology import Topology, pairs
+from jaxdec.topology import Topology, consensus, pairs
 
 Fields = dict[str, Any]  # The fields of `config.topology`.
 
@@ -66,6 +66,15 @@ def _obstacle(config: ConfigDict, fields: Fields) -> str | None:
     if config.allow_unstable or not (is_known and engine.is_synchronous):
         return None
     return (instability if config.local_steps is None else outer_instability)(mixing, graph)
+
+
+def graph_problem(topology: Topology) -> str | None:
+    """Explains why gossip does not bring the nodes to their mean, or returns None if it does."""
+    try:
+        consensus.check(topology)
+    except ValueError as error:
+        return str(error)
+    return None
 
 
 def outer_instability(outer: ConfigDict, topology: Topology) -> str | None:

@@ -6,6 +6,7 @@ Every error is a `ConfigError` that gives the field, its value and a remedy.
 import collections
 import functools
 import importlib.util
+import inspect
 import itertools
 import math
 import operator
@@ -15,7 +16,8 @@ from typing import Any
 import jax
 from ml_collections import ConfigDict
 
-from jaxdec import algorithms, analysis, errors, models
+from jaxdec import algorithms, errors, models
+from jaxdec.algorithms import outer_rates
 from jaxdec.config import communication, factories, sharing, spanning
 from jaxdec.config.completion import completed
 from jaxdec.config.defaults import default_config
@@ -26,7 +28,7 @@ from jaxdec.config.settings import (
     resolve,
     resolve_data,
 )
-from jaxdec.config.stable_graphs import instability, outer_instability
+from jaxdec.config.stable_graphs import graph_problem, instability, outer_instability
 from jaxdec.config.task import repeat_registrations
 from jaxdec.data.indexed import check_partition
 from jaxdec.data.sources import UserData
@@ -36,8 +38,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import momentum, references
 from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.topology import pairs as graph
-from jaxdec.topology.core import GIVEN_TOLERANCE, MAX_DENSE_NODES, check_neighbours
-from jaxdec.topology.spectrum import DENSE
+from jaxdec.topology.core import check_neighbours
 
 
 def _is_range(x: Any) -> bool:
@@ -48,6 +49,7 @@ def _is_range(x: Any) -> bool:
 _Range = tuple[Callable[[Any], bool], str]  # A test of a value, and the valid values in words.
 _POSITIVE: _Range = (lambda x: x >= 1, "at least 1")
 _NOT_NEGATIVE: _Range = (lambda x: x >= 0, "0 or more")
+_ALLOW = "or set config.allow_unstable=True to run it anyway"
 _RANGES: dict[str, _Range] = {
     **dict.fromkeys(("nodes", "steps", "batch_size", "accumulate", "max_executables"), _POSITIVE),
     **dict.fromkeys(("log_every", "eval_every", "checkpoint_every"), _POSITIVE),
@@ -189,6 +191,7 @@ def validate(
     _check_options(settings)
     builtin = None if config.task.file else resolve_data(config, settings, abstract=abstract)
     _check_executables(settings, builtin.batch_shapes if builtin else 1, config.max_executables)
+    _check_outer_rate(config, settings)
     if settings.traits.is_synchronous:
         _check_stability(config, settings)  # This is slow for many nodes, so it comes last.
     return settings, builtin
@@ -701,32 +704,21 @@ def _check_stability(config: ConfigDict, settings: Settings) -> None:
             )
         return
     if fields.name in factories.CUSTOM_ALGORITHMS:
-        _check_own_graph(settings)
-        return
-    explain = instability if settings.sync is None else outer_instability
-    if problem := explain(fields, settings.topology):
-        raise ConfigError(f"config: {problem}; or set config.allow_unstable=True to run it anyway")
+        problem = graph_problem(settings.topology)
+    else:
+        explain = instability if settings.sync is None else outer_instability
+        problem = explain(fields, settings.topology)
+    if problem:
+        raise ConfigError(f"config: {problem}; {_ALLOW}")
 
 
-def _check_own_graph(settings: Settings) -> None:
-    """Checks the user's graph for the user's optimizer, and only warns of what may be intended."""
-    topology, allow = settings.topology, "or set config.allow_unstable=True if that is intended"
-    is_own = settings.topology_name in (factories.CUSTOM, "from_matrices", "from_file")
-    if not (is_own and any(topology.rounds)) or topology.n > MAX_DENSE_NODES:
+def _check_outer_rate(config: ConfigDict, settings: Settings) -> None:
+    """Refuses an outer learning rate that is too large for the momentum and the delay."""
+    name, sync = settings.outer.name, settings.sync
+    if config.allow_unstable or sync is None or name not in outer_rates.COVERED:
         return
-    try:
-        analysis.check_columns("gossip", topology)
-    except ValueError as error:
-        errors.warn(f"config.topology={error}; {allow}")  # With IID data, it does no harm.
-    try:
-        analysis.check_connected(topology)
-    except ValueError as error:
-        errors.warn(f"config.topology={error}; {allow}")
-        return
-    # Without momentum, sgp is plain gossip, and it also covers column-stochastic graphs.
-    if topology.n <= DENSE and analysis.spectral_radius("sgp", topology, 0) > 1 - GIVEN_TOLERANCE:
-        errors.warn(
-            f"config.topology={topology.name} never reaches consensus, because gossip does not "
-            "shrink some differences between nodes; put positive weights on the diagonal, as "
-            f"(W + I) / 2 does; {allow}"
-        )
+    defaults = inspect.signature(algorithms.outer.NAMES[name]).parameters
+    values = {"momentum": 0, **{x: defaults[x].default for x in defaults}, **settings.outer.options}
+    rate, momentum = values["learning_rate"], values["momentum"]
+    if problem := outer_rates.instability(rate, momentum, sync.every, sync.delay):
+        raise ConfigError(f"config: {problem}; {_ALLOW}")

@@ -1,16 +1,12 @@
 """The mixer, which gossips parameters and keeps the buffers of that: references and momentum."""
 
-import functools
-from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 import jax
-import jax.numpy as jnp
 import optax
 
 from jaxdec._typing import PyTree
-from jaxdec.errors import warn
-from jaxdec.gossip import momentum, references, wire
+from jaxdec.gossip import momentum, references
 from jaxdec.gossip.gossip import Gossip
 from jaxdec.gossip.stacked import Stacked
 
@@ -59,9 +55,10 @@ class Mixer:
         self.beta = beta
         self.has_references = not plain and gossip.few_bits is not None
         self.has_buffers = self.has_references or beta is not None
+        gossip.check_graph()
         if self.has_references:
             references.check(gossip)
-        if beta is not None and gossip.safeguards and not isinstance(beta, jax.core.Tracer):
+        if beta is not None and gossip.checks_stability and not isinstance(beta, jax.core.Tracer):
             momentum.check(gossip.topology, float(beta))
 
     def init(self, params: PyTree) -> Buffers:
@@ -112,37 +109,3 @@ class Mixer:
         if self.beta is not None:
             state, buffers["velocity"] = state
         return state, buffers
-
-
-def warn_of_stale_references(state: PyTree, places: Sequence[int]) -> None:
-    """Warns if all nodes start with one model, and the references with another.
-
-    Args:
-      state: A stacked state, which may contain a `ReferencesState`.
-      places: The indices of the gossiped parameters among its arrays.
-    """
-    leaves = jax.tree.leaves_with_path(state)
-    params = [leaves[i][1] for i in places]
-    name = functools.partial(jax.tree_util.keystr, simple=True, separator="/")
-    held = [x for path, x in leaves if "link_references/0/" in f"{name(path)}/"]
-    if not held or [x.shape for x in held] != [x.shape for x in params]:
-        return
-    with jax.transfer_guard("allow"):
-        if _are_stale(params, held):
-            warn(
-                "link_references are far from the parameters, as when weights are loaded after "
-                "tx.init, so gossip adds noise to the model; call tx.init on the loaded weights, "
-                "or keep your plain optimizer and pass params= to nodes.jit"
-            )
-
-
-@jax.jit
-def _are_stale(params: list[jax.Array], held: list[jax.Array]) -> jax.Array:
-    def norms(arrays: list[jax.Array]) -> jax.Array:
-        return jax.vmap(optax.tree.norm)(arrays)
-
-    fetched = jax.device_put((params, held), jax.memory.Space.Device)
-    params, held = optax.tree.cast(wire.without_infinities(fetched), jnp.float32)
-    sizes = norms(params)
-    gaps = norms(optax.tree.sub(params, held))
-    return (sizes.min() == sizes.max()) & (gaps.min() > 0.1 * sizes.max())

@@ -3,6 +3,7 @@
 Only gradients are averaged, so nothing brings such nodes together again.
 """
 
+import math
 from collections.abc import Callable
 
 import jax
@@ -13,8 +14,8 @@ from jax.sharding import Mesh
 from jax.tree_util import keystr
 
 from jaxdec._typing import PyTree
-from jaxdec.errors import warn
 from jaxdec.gossip import feedback
+from jaxdec.gossip.gossip import ALLOW
 
 _EVERY = 100  # A comparison reads the state and waits for the devices.
 _WRAPPED = "wrapped_state"  # The field of `delayed.DelayedState`.
@@ -25,39 +26,45 @@ _DELAY = _WRAPPED, feedback.ERRORS, feedback.UNSENT, feedback.LOOK_AHEAD
 
 
 class Watch:
-    """Compares the nodes after the first update and then periodically, until it has warned."""
+    """Compares the nodes after the first update and then periodically."""
 
     def __init__(self, mesh: Mesh):
-        self._updates, self._has_warned = 0, False
+        self._updates, self._is_due = 0, False
         self._everywhere = jax.NamedSharding(mesh, jax.P())
 
-    def after_update(self, state: PyTree) -> None:
-        """Takes the stacked state after each all-reduce. All processes must call it."""
-        is_due = self._updates % _EVERY == 0 and not self._has_warned
+    def count_update(self) -> None:
+        """Records an all-reduce."""
+        self._is_due = self._updates % _EVERY == 0
         self._updates += 1
-        if not is_due:
+
+    def check(self, state: PyTree) -> None:
+        """Takes the stacked state before each step donates it. All processes must call it.
+
+        Raises:
+          ValueError: If a comparison is due, and the nodes differ.
+        """
+        if not self._is_due:
             return
         arrays, compare = _like_parameters(state), _differ
         if feedback.is_delayed(state):  # Only the optimizers agree, and only up to rounding.
             arrays, compare = {k: x for k, x in arrays.items() if _WRAPPED in k}, _are_apart
         differs = self._computed(compare, arrays)
         if names := [name for name in differs if differs[name]]:
-            self._has_warned = True
-            warn(
+            raise ValueError(
                 f"state{names[0]} differs between nodes, and an all-reduce of gradients never "
                 "mends that; let no update depend on a node's own loss or key, and with phase=None "
                 "accumulate first: optax.MultiSteps(optax.chain(mean_gradients(gossip), tx), k), "
-                "or optax.MultiSteps(delayed_allreduce(tx, gossip), k)"
+                f"or optax.MultiSteps(delayed_allreduce(tx, gossip), k); {ALLOW}"
             )
-        elif edited := self._edited_parameter(state):
-            self._has_warned = True
-            warn(
+        if edited := self._edited_parameter(state):
+            raise ValueError(
                 f"state{edited} differs between nodes by more than their look-ahead, and the "
                 "delayed all-reduce never mends that; move all that changes the parameters, such "
                 "as a projection, into the optimizer that delayed_allreduce wraps, let no update "
                 "depend on a node's own loss or key, and with phase=None accumulate first: "
-                "optax.MultiSteps(delayed_allreduce(tx, gossip), k)"
+                f"optax.MultiSteps(delayed_allreduce(tx, gossip), k); {ALLOW}"
             )
+        self._is_due = False
 
     def _edited_parameter(self, state: PyTree) -> str | None:
         """Returns the path of a parameter whose common model differs between nodes, if any."""
@@ -125,18 +132,23 @@ def _sketches(arrays: dict[str, jax.Array]) -> dict[str, tuple[jax.Array, jax.Ar
 
 
 def _sketch(x: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """Returns each node's projection on a pseudorandom direction, and its norm.
-
-    The projection is linear and about preserves distances, so no node needs another's array.
-    """
+    """Returns each node's projection on a pseudorandom direction, and its norm."""
     if jax.typeof(x).memory_space != jax.memory.Space.Device:
         x = jax.device_put(x, jax.memory.Space.Device)
     x = x.astype(float)
     norm = jnp.sqrt((x**2 + 1e-6).sum(tuple(range(1, x.ndim))))  # Tiny entries may be all rounding.
-    while x.ndim > 1:
+    return projected(x), norm
+
+
+def projected(x: jax.Array, size: int = 0) -> jax.Array:
+    """Projects a stacked array's last axes away, down to a scalar or fewer than `size` numbers.
+
+    The projection is linear and about preserves distances, so no node needs another's array.
+    """
+    while x.ndim > 1 and math.prod(x.shape[1:]) >= size:
         direction = 2**0.5 * jnp.cos(jnp.arange(x.shape[-1], dtype=float) ** 2)
         x = (x * lax.expand_dims(direction, range(x.ndim - 1))).sum(-1)
-    return x, norm
+    return x
 
 
 def _checksum(x: jax.Array) -> jax.Array:

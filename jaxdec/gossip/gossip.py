@@ -16,16 +16,16 @@ from jax import lax
 from jax.typing import DTypeLike
 
 from jaxdec._typing import PyTree
-from jaxdec.errors import warn
 from jaxdec.gossip import edges, mixing, permute, selection, slices, stack_inspection, stages, wire
 from jaxdec.gossip.packing import by_shard, on_own_rows, pack, spare_axes
 from jaxdec.gossip.permute import Link, Links, axis_size, links_of, mixed_messages
-from jaxdec.topology import Topology, blocks, functions
+from jaxdec.topology import Topology, blocks, consensus, functions
 from jaxdec.xla import streams
 
 FEW_BITS = {"int2": 2, "int4": 4}
 # The `jax.named_scope` of a round on a graph that is only column-stochastic.
 PUSH_SCOPE = "column_stochastic_gossip"
+ALLOW = "or set allow_unstable=True if that is intended"
 _NOT_THE_GRAPHS = (
     "gossip.topology does not hold the graphs of a topology function, so no other gossip can be "
     "built from it; call the run's own gossip, or pass the run a Topology"
@@ -83,10 +83,12 @@ class Gossip:
       always_sums: Whether the complete graph uses a `psum` whatever the `wire_dtype`. The values
         are then rounded, but no bytes are saved.
       safeguards: Whether to protect a hand-written loop. Algorithms then keep overflowed gradients
-        out of their messages, agree on step counts, and warn if they are unstable or cannot
-        overlap. `fit` turns this off, because it checks its own runs.
+        out of their messages, agree on step counts, refuse an unstable graph, and warn if they
+        cannot overlap. `fit` turns this off, because it checks its own runs.
       equal_phases: Whether a traced `phase` is known to be equal on all nodes. Simulated nodes then
         compile less code.
+      allow_unstable: Whether to accept a graph or a momentum with which the nodes diverge, never
+        agree, or do not keep their mean.
 
     Raises:
       ValueError: If `wire_dtype` is unknown, or `local_axis` is set and the topology is not
@@ -111,6 +113,7 @@ class Gossip:
     always_sums: bool = dataclasses.field(default=False, kw_only=True)
     safeguards: bool = dataclasses.field(default=True, kw_only=True)
     equal_phases: bool = dataclasses.field(default=False, kw_only=True)
+    allow_unstable: bool = dataclasses.field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.wire_dtype is not None:
@@ -138,6 +141,19 @@ class Gossip:
         assert between is not None
         return between
 
+    @property
+    def checks_stability(self) -> bool:
+        """Whether algorithms refuse a graph or a momentum with which nodes miss their mean."""
+        return self.safeguards and not self.allow_unstable
+
+    def check_graph(self) -> None:
+        """Raises ValueError if the nodes would never reach their mean, unless that is allowed."""
+        if self.checks_stability:
+            try:
+                consensus.check(self.topology)
+            except ValueError as error:
+                raise ValueError(f"{error}; {ALLOW}") from None
+
     def __call__(
         self,
         tree: PyTree,
@@ -161,8 +177,8 @@ class Gossip:
 
         Returns:
           W x − x for every leaf x, where W is the mixing matrix of the round, or zeros in a step
-          without an exchange. On a graph that is only column-stochastic, it warns and returns
-          W x − r x, where r is the row sum of W. Use `push` there.
+          without an exchange. A graph that is only column-stochastic needs `push`. With
+          `allow_unstable`, the result there is W x − r x, where r is the row sum of W.
 
         Raises:
           TypeError: If a leaf is not floating-point, or `phase` is missing.
@@ -185,7 +201,7 @@ class Gossip:
             raise ValueError(f"every={every!r} must be a Python int of at least 1")
         self._check_key(key)
         self._check_tree(tree)
-        self._warn_if_unbalanced("gossip(...)")
+        self._check_balanced("gossip(...)")
         if every == 1 or not any(self.topology.rounds):
             gossip = self._at(phase)
             return gossip._select_round(gossip.round, phase, tree, key)
@@ -221,9 +237,9 @@ class Gossip:
             other chunks are not sent, and are returned unchanged.
 
         Returns:
-          W x for every leaf x, where W is the mixing matrix of the round. On a graph that is only
-          column-stochastic, it warns and returns W x + (1 − r) x, where r is the row sum of W. Use
-          `push` there.
+          W x for every leaf x, where W is the mixing matrix of the round. A graph that is only
+          column-stochastic needs `push`. With `allow_unstable`, the result there is W x +
+          (1 − r) x, where r is the row sum of W.
 
         Raises:
           TypeError: If a leaf is not floating-point.
@@ -239,7 +255,7 @@ class Gossip:
         """
         self._check_key(key)
         self._check_tree(tree)
-        self._warn_if_unbalanced("gossip.mixed")
+        self._check_balanced("gossip.mixed")
         if piece[1] > 1 and not self.cuts_leaves:
             raise ValueError(
                 f"piece={piece} selects one chunk of each array, but arrays cannot be split "
@@ -282,8 +298,8 @@ class Gossip:
 
         Returns:
           The trees q(x) and W q(x) − q(x), in float32 or wider, where x is `tree` and W is the
-          mixing matrix. On a graph that is only column-stochastic, it warns and the second tree is
-          W q(x) − r q(x), where r is the row sum of W.
+          mixing matrix. A graph that is only column-stochastic needs `allow_unstable`. The second
+          tree is then W q(x) − r q(x), where r is the row sum of W.
 
         Raises:
           TypeError: If a leaf is not floating-point.
@@ -303,7 +319,7 @@ class Gossip:
         if key is None and compressor.draws:
             raise ValueError(_missing_key_message(f"compressor {compressor}"))
         self._check_tree(tree)
-        self._warn_if_unbalanced("gossip.compressed")
+        self._check_balanced("gossip.compressed")
         gossip = self._at(phase)
         round_ = functools.partial(gossip._compressed_round, compressor=compressor)
         return gossip._select_round(round_, phase, tree, key)
@@ -800,12 +816,11 @@ class Gossip:
                 "hierarchical gossip; set local_axis=None (config.mesh.local=1)"
             )
 
-    def _warn_if_unbalanced(self, call: str) -> None:
-        if self.topology.column_stochastic:
-            warn(
+    def _check_balanced(self, call: str) -> None:
+        if self.topology.column_stochastic and not self.allow_unstable:
+            raise ValueError(
                 f"{self.topology.name} is only column-stochastic, so {call} does not apply its "
-                "mixing matrix W unless you add gossip.surplus; use gossip.push, which returns "
-                "W x, or algorithms.push_sum"
+                f"mixing matrix W; use gossip.push or algorithms.push_sum, {ALLOW}"
             )
 
     def _check_key(self, key: jax.Array | None) -> None:

@@ -27,7 +27,7 @@ from jaxdec.run.run_data import RunData
 from jaxdec.run.run_traffic import Traffic
 from jaxdec.run.step import make_node_step
 from jaxdec.workdir.state import AXES, TrainState
-from jaxdec.xla import footprint, internals
+from jaxdec.xla import donation, footprint, internals
 
 # Creates the runs' optimizer for a learning rate, which may be traced.
 AtRate = Callable[[Any], optax.GradientTransformationExtraArgs]
@@ -172,9 +172,9 @@ class Programs:
             return jax.vmap(functools.partial(one, phase=phase), (0, 0, None, 0))(*arguments)
 
         self.step_one = one
-        self.step_all = jax.jit(
+        self.step_all = donation.Jit(
             step_all,
-            static_argnames="phase",
+            static_argnames=["phase"],
             donate_argnums=0,
             compiler_options=run.program.placement.compiler_options,
         )

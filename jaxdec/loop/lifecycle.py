@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import importlib.util
-import inspect
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -11,7 +10,7 @@ import jax
 from rich.console import Console
 
 from jaxdec import storage
-from jaxdec.algorithms import outer, outer_rates, scaling
+from jaxdec.algorithms import scaling
 from jaxdec.config import factories, ignored, stable_graphs
 from jaxdec.config.settings import Settings
 from jaxdec.console import screen
@@ -191,7 +190,6 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
     start, checkpoints, is_first = int(state.step), store.checkpoints, run.processes.is_first
     if is_first:
         _warn_if_never_exchanged(settings, settings.steps)
-        _warn_if_unstable(settings)
         ignored.warn(settings.config)
         if store.source is not None and position is not None:
             _warn_if_position_is_lost(settings, position)
@@ -302,18 +300,6 @@ def _warn_if_position_is_lost(settings: Settings, position: Position) -> None:
             f"config.engine={settings.engine!r} may train on the rows that it used or skipped; use "
             "a synchronous engine to avoid that"
         )
-
-
-def _warn_if_unstable(settings: Settings) -> None:
-    """Warns if the outer learning rate is too large for the momentum and the delay."""
-    name, sync = settings.outer.name, settings.sync
-    if sync is None or name not in outer_rates.COVERED:
-        return
-    defaults = inspect.signature(outer.NAMES[name]).parameters
-    values = {"momentum": 0, **{x: defaults[x].default for x in defaults}, **settings.outer.options}
-    rate, momentum = values["learning_rate"], values["momentum"]
-    if problem := outer_rates.instability(rate, momentum, sync.every, sync.delay):
-        warn(problem)
 
 
 def _warn_if_never_exchanged(settings: Settings, steps: int) -> None:

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 from etils import epy
 
-from jaxdec import nodes, storage
+from jaxdec import stacking, storage
 from jaxdec._typing import PyTree
 from jaxdec.migration import unmerged
 from jaxdec.models.adapters.base import is_key
@@ -85,7 +85,7 @@ class StoredArray:
             return self.row(0, index)
         rows = self.rows(index)
         if not jnp.issubdtype(self.dtype, jnp.inexact):
-            return np.asarray(nodes.mean(np.stack(list(rows))))
+            return np.asarray(stacking.mean(np.stack(list(rows))))
         if self.weights is not None:
             rows = map(np.multiply, self.weights, rows)
         total = np.array(next(rows), np.promote_types(self.dtype, np.float32))
@@ -115,7 +115,7 @@ def row_of(x: StoredArray | np.ndarray, i: int, index: Index = ()) -> np.ndarray
 
 def mean_of(x: StoredArray | np.ndarray, index: Index = ()) -> np.ndarray:
     """Returns the mean of `x[i][index]` over all nodes i, whether `x` is on disk or in memory."""
-    return x.mean(index) if isinstance(x, StoredArray) else np.asarray(nodes.mean(x))[index]
+    return x.mean(index) if isinstance(x, StoredArray) else np.asarray(stacking.mean(x))[index]
 
 
 def open_tree(folders: Sequence[storage.Path]) -> PyTree:

@@ -10,7 +10,7 @@ import numpy as np
 from jax import lax
 
 from jaxdec.errors import warn
-from jaxdec.xla import footprint, in_place, internals
+from jaxdec.xla import donation, footprint, in_place, internals
 from jaxdec.xla.compiler import Options
 from jaxdec.xla.watched_step import Programs
 
@@ -60,11 +60,7 @@ class Lifted:
         # JAX caches by function, so a copy gets executables of its own.
         self._traced = functools.update_wrapper(functools.partial(lifted), lifted)
         jitted = functools.partial(
-            jax.jit,
-            self._traced,
-            static_argnames="phase",
-            donate_argnums=donate_argnums,
-            out_shardings=out_shardings,
+            donation.Jit, self._traced, donate_argnums, ["phase"], out_shardings=out_shardings
         )
         self._jit = jitted(compiler_options=compiler_options)
         self._inner = jitted()  # A nested `jax.jit` does not accept compiler options.

@@ -13,7 +13,6 @@ import jax
 from jax.api_util import flatten_axes
 
 from jaxdec._typing import PyTree
-from jaxdec.errors import warn
 
 
 class Updated(NamedTuple):
@@ -48,12 +47,12 @@ def reporting(
         }
         changed = [path for path, x in after.items() if x is not before[path]]
         if shared := [path for path in changed if axes.get(path) is None]:
-            warn(
+            raise ValueError(
                 f"the function changes {jax.tree_util.keystr(shared[0][1:])} of an NNX object that "
-                "all nodes share, and the change is lost; return the object, or give each node its "
-                "own with jaxdec.nodes.stack"
+                "all nodes share, so the change would be lost; give each node its own with "
+                "jaxdec.nodes.stack, return the object, or change an nnx.clone of it"
             )
-        kept = set(changed) - set(shared)
+        kept = set(changed)
         if kept:  # Donation deletes the unchanged arrays of these objects too.
             kept.update(p for p in after if p[0].idx in donated and axes.get(p) is not None)
         if not kept:

@@ -21,7 +21,16 @@ from jax import lax
 from jax.api_util import flatten_axes
 from jax.extend import core
 
-from jaxdec.xla import compiler, cpu_rewrites, footprint, in_place, internals, memory, passes
+from jaxdec.xla import (
+    compiler,
+    cpu_rewrites,
+    donation,
+    footprint,
+    in_place,
+    internals,
+    memory,
+    passes,
+)
 from jaxdec.xla.dispatch import Lifted, bind_keywords
 from jaxdec.xla.jaxpr_edit import evaluate
 from jaxdec.xla.jaxpr_split import Halves, split
@@ -339,7 +348,10 @@ class _Programs:
         program = jax.jit(together, donate_argnums=self._donated)
         lowered = program.lower(self.values, *self._shapes)
         if not self._is_cpu:
-            return lowered.compile(self._options)
+            compiled = lowered.compile(self._options)
+            if donation.merged_results(compiled):
+                return jax.jit(together).lower(self.values, *self._shapes).compile(self._options)
+            return compiled
         names = {each.primitive.name for each in walk(self._halves.together.jaxpr.eqns)}
         has_control_flow = not names.isdisjoint({"cond", "scan", "while"})
         return lowered.compile(IN_PLACE if has_control_flow else IN_PLACE | _WITHOUT_LOOPS)

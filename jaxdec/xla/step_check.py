@@ -23,7 +23,7 @@ class Findings(NamedTuple):
 
     unchanged: set[int]  # The step returns these as they were, apart from gossip.
     repeated: set[int]  # The step updates these parameters several times.
-    gossiped: set[int]  # The optimizer sends these parameters before any change.
+    gossiped: list[int]  # The optimizer sends these parameters before any change, in this order.
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -53,7 +53,7 @@ def read(step: jax.stages.Traced, count: int, params: Sequence[int]) -> Findings
     except (AttributeError, LookupError, TypeError):
         consequence = "train_step is not checked for frozen parameters and repeated updates"
         errors.warn(errors.unsupported("jax", "the known jaxprs", consequence), RuntimeWarning)
-        return Findings(set(), set(), set())
+        return Findings(set(), set(), [])
 
 
 def unchanged(f: Callable[[Any], Any], tree: Any) -> set[int]:
@@ -72,15 +72,16 @@ def _read(jaxpr: core.Jaxpr, count: int, params: Sequence[int]) -> Findings:
                 'lacks the axis "node"; give it the mesh of Nodes'
             )
     old = [_Value(0 if i in params else -1) for i in range(len(jaxpr.invars))]
-    new = _follow(jaxpr, old, sent := set[_Value]())
+    new = _follow(jaxpr, old, sent := list[_Value]())
+    index = {old[i]: i for i in range(count)}
     return Findings(
         unchanged={i for i in range(count) if new[i] is old[i]},
         repeated={i for i in params if new[i].updates > 1},
-        gossiped={i for i in range(count) if old[i] in sent},
+        gossiped=[index[x] for x in dict.fromkeys(sent) if x in index],
     )
 
 
-def _follow(jaxpr: core.Jaxpr, inputs: Sequence[_Value], sent: set[_Value]) -> list[_Value]:
+def _follow(jaxpr: core.Jaxpr, inputs: Sequence[_Value], sent: list[_Value]) -> list[_Value]:
     """Returns the values of a jaxpr's outputs, and adds the operands of gossip to `sent`."""
     known = dict(zip(jaxpr.invars[::-1], inputs[::-1], strict=False))  # A cond has one more.
 
@@ -92,7 +93,7 @@ def _follow(jaxpr: core.Jaxpr, inputs: Sequence[_Value], sent: set[_Value]) -> l
     for each in jaxpr.eqns:
         operands = list(map(value, each.invars))
         if internals.params_of(each).get("name") == hlo.GOSSIP:
-            sent.update(operands)
+            sent.extend(operands)
         if each.primitive.name in _CALLS or internals.is_checkpoint(each):
             branches = [_follow(inner, operands, sent) for inner in jaxprs.jaxprs_of(each)]
             results = list(map(_either, zip(*branches, strict=True)))
@@ -154,7 +155,7 @@ def _loop(loop: Any, operands: list[_Value]) -> list[_Value]:
         for outer, inner in ((loop.invars, body.invars), (loop.outvars, body.outvars))
     )
     before = [_Value() for _ in operands]
-    after = _follow(body, before, set())
+    after = _follow(body, before, [])
     for i, place in enumerate(range(end - count, end)):
         if after[i] is before[place]:
             results[i] = operands[place]

@@ -13,7 +13,7 @@ from tests.references import algorithms as reference
 from tests.support import execution_modes, marks
 from tests.support.combinations import covering
 
-pytestmark = [marks.TRACED_ROUNDS, marks.UNSTABLE]
+pytestmark = [marks.TRACED_ROUNDS]
 
 N, DIM, STEPS = 8, 6, 20
 A, B = reference.least_squares(N, rows=12, dim=DIM, noise=0.5, seed=0)
@@ -59,7 +59,7 @@ def _case(key, topology_name, *, kind="constant", weight_decay=0.05):
     if name in ("slowmo", "allreduce"):
         x0 = np.broadcast_to(X0[0], X0.shape)
     rate, rate_of = _schedule(kind)
-    gossip = jaxdec.Gossip(topology)
+    gossip = jaxdec.Gossip(topology, allow_unstable=True)
     tx = jaxdec.algorithms.by_name(
         name, gossip, learning_rate=rate, weight_decay=weight_decay, **ours
     )
@@ -120,7 +120,10 @@ def test_rescaled_decentlam_equals_the_paper_while_the_rate_changes(nesterov, or
     expected = reference.trajectory("rescaled_decentlam", *problem, **options)
     with jax.enable_x64(True):
         tx = jaxdec.algorithms.decentlam(
-            jaxdec.Gossip(topology), jnp.asarray(rates).take, rescale_momentum=True, **options
+            jaxdec.Gossip(topology, allow_unstable=True),
+            jnp.asarray(rates).take,
+            rescale_momentum=True,
+            **options,
         )
         models = execution_modes.run(tx, topology, lift, X0, (A, B), len(rates), "strict")
     np.testing.assert_allclose(models, expected, rtol=0, atol=1e-12)
@@ -164,7 +167,12 @@ def test_matrices_alone_decay_when_asked(key, lift):
         x0 = {leaf: np.broadcast_to(x[:1], x.shape) for leaf, x in x0.items()}
     grads = {leaf: rng.standard_normal((6, N, *shape)) for leaf, shape in shapes.items()}
     tx = jaxdec.algorithms.by_name(
-        name, jaxdec.Gossip(topology), 0.1, weight_decay=0.5, decay="matrices", **fields
+        name,
+        jaxdec.Gossip(topology, allow_unstable=True),
+        0.1,
+        weight_decay=0.5,
+        decay="matrices",
+        **fields,
     )
 
     def step(x, state, g, *, phase):
@@ -204,7 +212,9 @@ def test_bfloat16_gradients_do_not_round_the_mixing(key):
     topology = jaxdec.topology.ring(N)
     if name == "slowmo":
         topology = jaxdec.topology.with_mean(topology, every=6)
-    tx = jaxdec.algorithms.by_name(name, jaxdec.Gossip(topology), 0.0, **hyperparameters)
+    tx = jaxdec.algorithms.by_name(
+        name, jaxdec.Gossip(topology, allow_unstable=True), 0.0, **hyperparameters
+    )
     x = X0.astype(np.float32)
 
     def step(x, g):
@@ -225,7 +235,10 @@ def test_an_underflowing_learning_rate_counts_as_zero(key, rate):
     dtype = jnp.float16 if rate == 1e-30 else jnp.float32
     topology = jaxdec.topology.with_mean(jaxdec.topology.ring(N), every=2)
     tx = jaxdec.algorithms.by_name(
-        name, jaxdec.Gossip(topology), lambda count: jnp.float32(rate), **hyperparameters
+        name,
+        jaxdec.Gossip(topology, allow_unstable=True),
+        lambda count: jnp.float32(rate),
+        **hyperparameters,
     )
 
     def steps(x):
@@ -247,7 +260,7 @@ def test_slowmo_at_a_vanished_rate_moves_towards_the_mean_and_keeps_its_momentum
     topology = jaxdec.topology.with_mean(jaxdec.topology.ring(N), every=1)
     rates = jnp.asarray([0.5, 0.0])
     tx = jaxdec.algorithms.slowmo(
-        jaxdec.Gossip(topology),
+        jaxdec.Gossip(topology, allow_unstable=True),
         lambda count: rates[count],
         momentum=0.0,
         slow_momentum=0.5,

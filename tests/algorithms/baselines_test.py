@@ -8,10 +8,8 @@ import pytest
 import jaxdec
 from jaxdec import algorithms, topology
 from tests.references import algorithms as reference
-from tests.support import execution_modes, marks
+from tests.support import execution_modes
 from tests.support.combinations import covering
-
-pytestmark = marks.UNSTABLE
 
 N = 7
 A, B = reference.least_squares(N, rows=12, dim=6, noise=0.5, seed=0)
@@ -43,7 +41,10 @@ def test_equals_the_reference(name, graph, mode):
     expected = reference.trajectory(name, graph.matrix, X0, gradient, rate, 20, **fields)
     with jax.enable_x64(True):
         tx = algorithms.by_name(
-            name, jaxdec.Gossip(graph), lambda t: rate(t.astype(float)), **fields
+            name,
+            jaxdec.Gossip(graph, allow_unstable=True),
+            lambda t: rate(t.astype(float)),
+            **fields,
         )
         found = execution_modes.run(tx, graph, mode, X0, (A, B), 20, "strict")
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-10)

@@ -16,7 +16,7 @@ from tests.references import local_steps as local_steps_reference
 from tests.support import execution_modes, marks
 from tests.support.combinations import covering
 
-pytestmark = [marks.TRACED_ROUNDS, marks.UNSTABLE]
+pytestmark = [marks.TRACED_ROUNDS]
 
 N = 4
 GOSSIP = jaxdec.Gossip(jaxdec.topology.one_peer_exponential(N))

@@ -1,5 +1,6 @@
 """Checks the stability of outer rates against training on a quadratic loss in NumPy."""
 
+import contextlib
 import itertools
 
 import jax.numpy as jnp
@@ -83,9 +84,9 @@ def test_suggested_values_are_stable_if_half_of_the_updates_are_stale(nodes):
     assert _largest_error_with_stale_updates(1.0, 0.9, 0.5, staleness=1, stale_share=1) > 1e3
 
 
-def test_fit_warns_about_a_rate_that_only_the_delay_makes_unstable():
+def test_fit_refuses_a_rate_that_only_the_delay_makes_unstable():
     assert outer_rates.instability(1.3, 0.75, every=2) is None
-    with pytest.warns(UserWarning, match=r"1.3 with momentum 0.75 is unstable .* below 1.15$"):
+    with pytest.raises(ValueError, match=r"1.3 with momentum 0.75 is unstable .* below 1.15; "):
         jaxdec.fit(
             jnp.ones(2),
             lambda x, batch: jnp.sum(x**2),
@@ -94,3 +95,12 @@ def test_fit_warns_about_a_rate_that_only_the_delay_makes_unstable():
             outer={"learning_rate": 1.3},
             **dict(nodes=2, batch_size=2, steps=4, local_steps=2, delay=2, lift="simulate"),
         )
+
+
+@pytest.mark.parametrize("momentum", [0.0, 0.9])
+def test_an_outer_optimizer_refuses_the_rates_that_are_unstable_without_a_delay(momentum):
+    gossip = jaxdec.Gossip(jaxdec.topology.complete(2))
+    for rate in 1.3, 1.4, 1.9, 2.1:
+        grows = outer_rates.growth(rate, momentum, EVERY) > 1
+        with pytest.raises(ValueError, match="unstable") if grows else contextlib.nullcontext():
+            jaxdec.algorithms.outer.diloco(gossip, rate, momentum)

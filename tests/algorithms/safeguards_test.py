@@ -8,7 +8,7 @@ import pytest
 
 from jaxdec import Gossip, algorithms, topology
 from jaxdec.algorithms import outer
-from tests.support import execution_modes, hlo
+from tests.support import execution_modes, hlo, own_loops
 
 CHANGING, RING = topology.one_peer_exponential(4), topology.ring(4)
 START = np.random.default_rng(0).standard_normal((4, 2, 2), np.float32)
@@ -67,11 +67,32 @@ def test_a_node_whose_count_lags_runs_the_round_of_the_others(name):
 
 
 @pytest.mark.parametrize("name", ["decentlam", "d2_dmsgd", "exact_diffusion", "noloco", "gasloc"])
-def test_an_unstable_combination_warns(name):
+def test_an_unstable_combination_is_refused(name):
     make, directed = (algorithms.NAMES | outer.NAMES)[name], topology.exponential(32)
-    with pytest.warns(UserWarning, match=f"{name} with momentum=0.9 is unstable") as caught:
+    with pytest.raises(ValueError, match=f"{name} with momentum=0.9 is unstable.*allow_unstable"):
         make(Gossip(directed), 0.7, momentum=0.9)
-    assert caught[0].filename == __file__
+    make(Gossip(directed, allow_unstable=True), 0.7, momentum=0.9)
     make(Gossip(directed, safeguards=False), 0.7, momentum=0.9)
     for stable in (topology.lazy(RING), topology.isolated(4)):
         make(Gossip(stable), 0.7, momentum=0.9)
+
+
+MATRICES = {
+    "not connected": np.kron(np.eye(2), np.full((2, 2), 0.5)),
+    "not doubly stochastic": (np.eye(4) + np.eye(4)[[0, 0, 0, 0]]) / 2,
+    "never reaches consensus": np.roll(np.eye(4), 1, 0),
+}
+
+
+@pytest.mark.parametrize("problem", MATRICES)
+def test_a_graph_that_misses_the_mean_is_refused(problem):
+    graph = topology.from_matrices(MATRICES[problem])
+    for make in (
+        lambda **allow: algorithms.decentralize(optax.sgd(0.1), Gossip(graph, **allow)),
+        lambda **allow: algorithms.push_sum(optax.sgd(0.1), Gossip(graph, **allow)),
+        lambda **allow: algorithms.gradient_tracking(Gossip(graph, **allow), 0.1),
+        lambda **allow: own_loops.make(graph, **allow).jit(own_loops.same, own_loops.same),
+    ):
+        with pytest.raises(ValueError, match=f"{problem}.*allow_unstable=True"):
+            make()
+        make(allow_unstable=True)

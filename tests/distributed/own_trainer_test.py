@@ -31,13 +31,12 @@ def train_step(state, x):
 """
 MISTAKES = """
 import pytest
-step = lambda x: nodes.jit(lambda w, x: w + x.sum())(nodes.stack(0.0), x, phase=None)
+step = lambda x: nodes.jit(lambda w, x: w + x.sum(), None, [0])(nodes.stack(0.0), x, phase=None)
 place = lambda x: jax.make_array_from_process_local_data(NamedSharding(mesh, P("data")), x)
 for convert in (place, np.asarray):
     with pytest.raises(ValueError, match="hosts hold different rows"):
         step(convert(load(0)))
-    with pytest.warns(UserWarning, match='not sharded over "node"'):
-        assert nodes.mean(step(convert(np.arange(8.0)))) == 14
+    assert nodes.mean(step(convert(np.arange(8.0)))) == 14
 nodes = jaxdec.Nodes(mesh, jaxdec.topology.one_peer_exponential(n), "int8")
 w = nodes.stack(1.0)
 with jax.transfer_guard("disallow"):

@@ -1,4 +1,4 @@
-"""`jaxdec.Nodes` warns if its nodes differ under the all-reduce in int4, and only then."""
+"""`jaxdec.Nodes` stops if its nodes differ under the all-reduce in int4, and only then."""
 
 import jax
 import numpy as np
@@ -43,23 +43,24 @@ class Trainer:
 
 
 @pytest.mark.oldest
-def test_a_nodes_own_skip_is_reported_once(monkeypatch):
+def test_a_nodes_own_skip_is_refused_and_leaves_the_state_intact(monkeypatch):
     monkeypatch.setattr(drift, "_EVERY", 2)
     train, spiked = Trainer(lambda mean: optax.chain(mean, SGD), AxisType.Explicit), +TARGETS[0]
     spiked[2] += 100
     train(TARGETS[0], 0)
     train(spiked, 1)
-    with pytest.warns(UserWarning, match=r"state\['params'\]\[0\] differs between nodes"):
-        train(TARGETS[0], 2)
-    for phase in 3, 4:
-        train(TARGETS[0], phase)
+    train(TARGETS[0], 2)
+    with pytest.raises(ValueError, match=r"state\['params'\]\[0\] differs between nodes"):
+        train(TARGETS[0], 3)
+    assert np.ptp(np.asarray(train.state["params"][0]), 0).any()
 
 
-def test_microbatches_that_miss_the_all_reduce_are_reported_at_the_first_update():
+def test_microbatches_that_miss_the_all_reduce_are_refused_after_the_first_update():
     train = Trainer(lambda mean: optax.chain(mean, optax.MultiSteps(SGD, 2)))
     train(TARGETS[0], None)
-    with pytest.warns(UserWarning, match="with phase=None accumulate first"):
-        train(TARGETS[1], 0)
+    train(TARGETS[1], 0)
+    with pytest.raises(ValueError, match="with phase=None accumulate first"):
+        train(TARGETS[0], None)
 
 
 def test_microbatches_in_the_advised_order_follow_numpy():

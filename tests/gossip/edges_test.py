@@ -96,16 +96,17 @@ def test_push_applies_the_matrix_and_keeps_the_sum(name, wire_dtype):
     np.testing.assert_allclose(pushed.sum(axis=0), X.sum(axis=0), atol=4e-6)
 
 
-def test_calls_that_leave_out_the_surplus_keep_their_values_and_warn():
-    gossip, W = Gossip(DIRECTED), DIRECTED.matrix(0)
+def test_calls_that_leave_out_the_surplus_need_allow_unstable():
+    gossip, W = Gossip(DIRECTED, allow_unstable=True), DIRECTED.matrix(0)
     calls = [
-        lambda x: x + gossip(x, 0),
-        lambda x: gossip.mixed(x, 0),
-        lambda x: x + gossip.compressed(x, 0, jaxdec.wire.TopK(keep=1))[1],
+        lambda gossip, x: x + gossip(x, 0),
+        lambda gossip, x: gossip.mixed(x, 0),
+        lambda gossip, x: x + gossip.compressed(x, 0, jaxdec.wire.TopK(keep=1))[1],
     ]
     for call in calls:
-        with pytest.warns(UserWarning, match="only column-stochastic.*use gossip.push"):
-            found = lifted(lambda x, call=call: call(x) + gossip.surplus(0) * x)(X)
+        with pytest.raises(ValueError, match=r"only column-stochastic.*use gossip.push"):
+            lifted(lambda x, call=call: call(Gossip(DIRECTED), x))(X)
+        found = lifted(lambda x, call=call: call(gossip, x) + gossip.surplus(0) * x)(X)
         np.testing.assert_allclose(found, W @ X, atol=1e-6)
 
 

@@ -13,7 +13,7 @@ import jaxdec
 from tests.support import execution_modes, hlo, marks
 from tests.support.combinations import covering
 
-pytestmark = [marks.TRACED_ROUNDS, marks.UNSTABLE]
+pytestmark = [marks.TRACED_ROUNDS]
 
 N = 8
 GRAPHS = {

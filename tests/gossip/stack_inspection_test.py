@@ -14,7 +14,7 @@ from jaxdec.gossip import stack_inspection
 from tests.support import marks
 from tests.support.bytecode import renamed
 
-pytestmark = [pytest.mark.oldest, marks.TRACED_ROUNDS, marks.UNSTABLE]
+pytestmark = [pytest.mark.oldest, marks.TRACED_ROUNDS]
 
 TOPOLOGY = jaxdec.topology.one_peer_exponential(4)
 GOSSIP = jaxdec.Gossip(TOPOLOGY)
@@ -40,7 +40,7 @@ def test_an_explicit_phase_never_reads_the_stack(name):
         topology = jaxdec.topology.chain(4)
     if jaxdec.algorithms.TABLE[name].compresses:
         topology, fields = jaxdec.topology.ring(4), {"consensus_rate": 0.5}
-    gossip = jaxdec.Gossip(topology, explicit_phase=True)
+    gossip = jaxdec.Gossip(topology, explicit_phase=True, allow_unstable=True)
     tx = jaxdec.algorithms.by_name(name, gossip, 0.1, **fields)
     assert _trace_on_mesh(lambda x: tx.update(x, tx.init(x), x, phase=1)[0]).shape == X.shape
 

@@ -5,7 +5,7 @@ import fnmatch
 import pytest
 
 TRACED_ROUNDS = pytest.mark.filterwarnings("ignore:gossip on .* cannot overlap")
-UNSTABLE = pytest.mark.filterwarnings("ignore:.* is unstable on .* grow by a factor")
+
 
 # These are prefixes of paths. `make test` runs the fast tests of the core.
 CORE = (

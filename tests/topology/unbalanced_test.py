@@ -57,9 +57,9 @@ def test_absent_or_weighted_nodes_never_get_negative_weights(graph, option):
         fit(graph, allow_unstable=True, **option)
 
 
-def test_options_that_change_the_self_weights_warn():
+def test_options_that_change_the_self_weights_say_so():
     path = plain_means(nx.path_graph(8))
-    with pytest.raises(UserWarning, match="change its self-weights too"):
+    with pytest.raises(ConfigError, match="change its self-weights too"):
         fit(path, participation=0.5)
     with pytest.warns(UserWarning, match="drop_links changes its self-weights"):
         topology.drop_links(topology.from_matrices(path), 0.1)

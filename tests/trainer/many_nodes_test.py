@@ -1,5 +1,6 @@
 """Changing graphs, absent nodes and weighted nodes in `fit`, against dense NumPy in float64."""
 
+import contextlib
 import functools
 from unittest import mock
 
@@ -283,21 +284,22 @@ def test_a_matrix_is_checked_for_the_users_optimizer():
     links = nx.to_numpy_array(nx.star_graph(N - 1)) + np.eye(N)
     by_rows = links / links.sum(1, keepdims=True)
     for fields in ({}, {"local_steps": 2, "outer": optax.sgd(1.0)}):
-        with pytest.warns(UserWarning, match=r"not doubly stochastic.*Metropolis"):
+        with pytest.raises(ConfigError, match=r"not doubly stochastic.*Metropolis"):
             run_of(topology=by_rows, **fields)
-    # Warnings are errors here, so these runs end before they compile.
-    with pytest.raises(UserWarning, match="not doubly stochastic"):
+    with pytest.raises(ConfigError, match="not doubly stochastic"):
         fit(topology=by_rows, optimizer=lambda gossip: jaxdec.algorithms.dsgd(gossip, RATE))
-    with pytest.raises(UserWarning, match="not connected"):
+    with pytest.raises(ConfigError, match="not connected"):
         fit(topology=np.kron(np.eye(N // 2), np.full((2, 2), 0.5)))
-    fit(topology=by_rows, allow_unstable=True, steps=1)
+    decentlam = functools.partial(jaxdec.algorithms.decentlam, learning_rate=RATE)
+    with pytest.raises(ConfigError, match=r"decentlam with momentum=0\.9 is unstable"):
+        fit(topology="one_peer_exponential", optimizer=decentlam)
+    fit(topology=by_rows, optimizer=decentlam, allow_unstable=True, steps=1)
     push_sum = functools.partial(jaxdec.algorithms.sgp, learning_rate=RATE)
     fit(topology=topology.column_stochastic(by_rows.T), optimizer=push_sum, steps=1)
 
 
 SHIFT = np.roll(np.eye(N), 1, 0)
 HOLLOW_RING = (SHIFT + SHIFT.T) / 2
-STAR = nx.to_numpy_array(nx.star_graph(N - 1))
 
 
 @pytest.mark.parametrize("is_lazy", [False, True])
@@ -308,16 +310,16 @@ STAR = nx.to_numpy_array(nx.star_graph(N - 1))
         [SHIFT],
         [SHIFT, HOLLOW_RING],
         [(SHIFT + SHIFT @ SHIFT) / 2],
-        [np.float32(STAR / STAR.sum(1, keepdims=True))],
+        [np.float32((SHIFT + SHIFT.T + np.roll(SHIFT, 2, 0)) / 3)],
     ],
-    ids=["even ring", "permutation", "two rounds", "aperiodic", "star"],
+    ids=["even ring", "permutation", "two rounds", "aperiodic", "rounded"],
 )
-def test_matrices_get_a_warning_if_nodes_never_agree(matrices, is_lazy, recwarn):
+def test_matrices_are_refused_if_nodes_never_agree(matrices, is_lazy):
     matrices = [(W + np.eye(N)) / 2 if is_lazy else W for W in matrices]
     X = functools.reduce(lambda X, W: W @ X, matrices * 1000, TARGET)
-    run_of(topology=topology.from_matrices(matrices))
-    is_warned = any("never reaches consensus" in str(x.message) for x in recwarn)
-    assert is_warned == (X.std(0).max() > 1e-3)
+    refused = pytest.raises(ConfigError, match="never reaches consensus")
+    with refused if X.std(0).max() > 1e-3 else contextlib.nullcontext():
+        run_of(topology=topology.from_matrices(matrices))
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,7 @@ from jaxdec.run import schedules
 from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
 from jaxdec.workdir.state import TrainState
+from jaxdec.xla import donation
 
 
 def replica(
@@ -84,7 +85,9 @@ def make_update_fn(
         )
     options = worker_options(program.settings, program.placement.platform)
 
-    @functools.partial(jax.jit, donate_argnums=(0, 1) if donate else (), compiler_options=options)
+    @functools.partial(
+        donation.Jit, donate_argnums=(0, 1) if donate else (), compiler_options=options
+    )
     def compiled(
         grads: PyTree, opt_state: PyTree, params: PyTree, step: Any, count: Any, extra: Any
     ) -> Any:

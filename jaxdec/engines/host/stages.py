@@ -20,7 +20,7 @@ from jaxdec.distributed import messages
 from jaxdec.engines.host import buckets
 from jaxdec.engines.host.exchange import Exchange
 from jaxdec.errors import ConfigError
-from jaxdec.xla import compiler, internals
+from jaxdec.xla import compiler, donation, internals
 from jaxdec.xla.jaxpr_edit import as_function
 from jaxdec.xla.jaxprs import (
     ancestors,
@@ -101,7 +101,7 @@ class StagedProgram:
             else:
                 inputs, outputs = free_inputs(group), [v for v in outputs_of(group) if v in needed]
                 reused = _reusable(inputs, outputs, needed | borrowed)
-                jitted = jax.jit(
+                jitted = donation.Jit(
                     as_function(jaxpr, group, inputs, outputs),
                     donate_argnums=[i for i, v in enumerate(inputs) if v in reused],
                     compiler_options=compiler_options,

@@ -32,6 +32,7 @@ from jaxdec.gossip.packing import unravel
 from jaxdec.run.optimizer import infinite_entries
 from jaxdec.run.program import Program
 from jaxdec.run.step import shared_key
+from jaxdec.xla import donation
 
 
 def _delivered(settings: Settings, delta: PyTree = None) -> Delivered:
@@ -81,7 +82,7 @@ class GossipStepper:
             self._algorithm = dataclasses.replace(program.algorithm, settings=settings)
         self._message = jax.jit(self._make_message, static_argnames=("number", "is_mean"))
         static = ("number", "weights", "is_mean")
-        self._step = jax.jit(self._take_bucket, static_argnames=static, donate_argnums=1)
+        self._step = donation.Jit(self._take_bucket, static_argnames=static, donate_argnums=1)
         self._own: list[list[jax.Array]] = []
         self._arrived: list[Future[list[np.ndarray]]] = []
         self._compressor = Compressor() if program.settings.wire_compression else None
@@ -233,7 +234,7 @@ class AllReduceStepper:
     def __init__(self, program: Program, params: PyTree, opt_state: PyTree):
         self._program, self._buckets = program, Buckets(params)
         self.params, self.opt_state = jax.tree.map(jnp.copy, (params, opt_state))
-        self._update = jax.jit(self._step, donate_argnums=(1, 2))
+        self._update = donation.Jit(self._step, donate_argnums=(1, 2))
 
     def begin(self, exchange: Exchange, step: int) -> None:
         del step

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdec import nodes
+from jaxdec import stacking
 from jaxdec._typing import PyTree
 from jaxdec.data.indexed import InOrder
 from jaxdec.distributed.placement import REPLICATED
@@ -128,7 +128,7 @@ def _average(world: World, tree: PyTree) -> PyTree:
     world.average_in_place(list(sums.values()), len(world.members))
     counters = world.reduce(
         [None if i in sums else x for i, x in enumerate(leaves)],
-        lambda every: nodes.mean(jax.tree.map(lambda *xs: np.concatenate(xs), *every)),
+        lambda every: stacking.mean(jax.tree.map(lambda *xs: np.concatenate(xs), *every)),
     )
     means = [np.asarray(sums.get(i, counters[i]), x.dtype) for i, x in enumerate(leaves)]
     return jax.tree.unflatten(structure, means)

@@ -214,7 +214,8 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     if config.local_steps is not None:
         with factories.as_config_error():
             sync = SyncSchedule(config.local_steps, config.outer.delay, config.outer.fragments)
-        resolve_outer(config).make(Gossip(topologies.complete(2)))  # validates its fields
+        pair = Gossip(topologies.complete(2), allow_unstable=True)
+        resolve_outer(config).make(pair)  # validates its fields
         algorithm, waits = config.outer, False
     optimizer = _optimizer(config, profile, objective)
     if optimizer.settings.has_references:
@@ -314,12 +315,12 @@ def _optimizer(config: ConfigDict, profile: Profile, objective: Objective) -> Al
     named = Algorithm(settings, sync=settings.sync)
     if not named.has_method:
         return named
-    return make_algorithm(settings, None, objective, Gossip(settings.topology))
+    return make_algorithm(settings, None, objective, Gossip(settings.topology, allow_unstable=True))
 
 
 def _models_sent(optimizer: Algorithm, params: PyTree) -> tuple[tuple[float, float], ...]:
     """Returns `Load.models`, from the calls that a user's method makes."""
-    gossip = Gossip(optimizer.settings.topology)
+    gossip = Gossip(optimizer.settings.topology, allow_unstable=True)
     sent = optimizer.bytes_by_step(gossip, params, optimizer.pattern.phases)
     counts = collections.Counter(size for _, size in sent)
     one = gossip.bytes_sent(params, 0)
@@ -328,7 +329,7 @@ def _models_sent(optimizer: Algorithm, params: PyTree) -> tuple[tuple[float, flo
 
 def _waits(optimizer: Algorithm, params: PyTree) -> bool:
     """Returns whether the messages of a user's method cannot leave before the gradient."""
-    gossip, pattern = Gossip(optimizer.settings.topology), optimizer.pattern
+    gossip, pattern = Gossip(optimizer.settings.topology, allow_unstable=True), optimizer.pattern
     traced = (optimizer.traced(gossip, params, phase) for phase in set(pattern.phases))
     return pattern.branches or any(each.waits_for_gradient for each in traced)
 

@@ -9,7 +9,7 @@ from typing import Any, Literal
 import jax
 import numpy as np
 
-from jaxdec import nodes
+from jaxdec import stacking
 from jaxdec._arrays import weighted_mean
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import blocks
@@ -111,7 +111,7 @@ class Evaluation:
             return jax.tree.map(lambda x: jax.lax.broadcast(x, (placement.n,)), statistics)
 
         self._for_each_node = placement.jit(for_each_node)
-        self._mean_statistics = placement.jit(nodes.mean)
+        self._mean_statistics = placement.jit(stacking.mean)
 
         def mean(params: PyTree, statistics: PyTree, weights: jax.Array | None) -> PyTree:
             return _mean_in_shares(placement, specs, params, statistics, weights)
@@ -341,7 +341,7 @@ def mean_of_nodes(params: PyTree, statistics: PyTree, weights: jax.Array | None)
     """Returns the weighted means of stacked parameters and statistics."""
     if weights is not None:
         params = jax.vmap(blocks.scale)(weights / weights.mean(), params)
-    return nodes.mean((params, statistics))
+    return stacking.mean((params, statistics))
 
 
 def _mean_in_shares(placement: Placement, specs: PyTree, params: PyTree, *others: Any) -> PyTree:

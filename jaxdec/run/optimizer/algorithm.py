@@ -133,6 +133,21 @@ class Algorithm:
             tx = assignments.applied_before(tx, gossip.axes if self.all_reduces else ())
         return tx
 
+    def check_stability(self, gossip: Gossip) -> None:
+        """Creates a user's optimizer with the checks that built-in parts make in a plain loop.
+
+        Raises:
+          ConfigError: One of those parts is unstable on the run's graph.
+        """
+        settings = self.settings
+        is_users = self.own or self.own_outer or self.has_method
+        if is_users and settings.traits.is_synchronous and settings.graphs is None:
+            checked = dataclasses.replace(settings, gossip_momentum=None)  # The config's is known.
+            allowed = settings.config.allow_unstable
+            gossip = dataclasses.replace(gossip, safeguards=True, allow_unstable=allowed)
+            with factories.as_config_error():
+                dataclasses.replace(self, settings=checked)._transform(gossip, None)
+
     def _transform(
         self, gossip: Gossip, schedule: optax.Schedule | None
     ) -> optax.GradientTransformationExtraArgs:

@@ -59,6 +59,7 @@ def find(given: Algorithm, objective: Objective, gossip: Gossip, batch_shapes: i
     if "value_fn" in algorithm.extra_args:
         what = "an optimizer that needs value_fn to evaluate the loss again"
         engine_table.require(settings.engine, Feature.LINE_SEARCH, what, "pass another")
+    algorithm.check_stability(gossip)
     if settings.algorithm.is_method:
         _check_method(algorithm, gossip, params)
     algorithm = algorithm.adapted(objective, gossip, draws)
