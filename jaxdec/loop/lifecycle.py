@@ -14,10 +14,10 @@ from jaxdec.algorithms import scaling
 from jaxdec.config import factories, ignored, stable_graphs
 from jaxdec.config.settings import Settings
 from jaxdec.console import screen
-from jaxdec.errors import ConfigError, print_warning, warn, warn_on_failure
+from jaxdec.errors import ConfigError, warn, warn_on_failure
 from jaxdec.loop import divergence, idle_devices, introduction, tuning_checks
 from jaxdec.loop.callbacks import Callback
-from jaxdec.loop.data_order import DataOrder, Position
+from jaxdec.loop.data_order import DataOrder
 from jaxdec.loop.reporting import wandb_board
 from jaxdec.loop.reporting.callback_runner import CallbackRunner
 from jaxdec.loop.reporting.metrics import RunLog, history_of, logged_by_callbacks, with_null
@@ -191,8 +191,6 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
     if is_first:
         _warn_if_never_exchanged(settings, settings.steps)
         ignored.warn(settings.config)
-        if store.source is not None and position is not None:
-            _warn_if_position_is_lost(settings, position)
     # Steps before a restore or a resize may have sent more or fewer bytes than this run's.
     offset = 0 if sent is None else round(sent - run.traffic.bytes_until(start))
     if isinstance(checkpoints, Checkpoints):
@@ -289,17 +287,6 @@ def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
             from jaxdec.loop.reporting import plots
 
             plots.save_run(folder / "plots", settings.graphs or run.program.topology, log.history)
-
-
-def _warn_if_position_is_lost(settings: Settings, position: Position) -> None:
-    """Warns if asynchronous workers, whose batches follow from the step, would lose their place."""
-    is_moved = position.named or position.batch_size != settings.batch_size
-    if is_moved and not settings.traits.is_synchronous:
-        print_warning(
-            f"config.restore={settings.restore} has skipped batches or another batch_size, and "
-            f"config.engine={settings.engine!r} may train on the rows that it used or skipped; use "
-            "a synchronous engine to avoid that"
-        )
 
 
 def _warn_if_never_exchanged(settings: Settings, steps: int) -> None:
