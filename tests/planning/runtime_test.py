@@ -341,7 +341,9 @@ def test_bad_plans(tmp_path, nodes, fields, changes, message):
 
 def test_the_command_plans(tmp_path):
     audit = tmp_path / "audit.json"
-    audit.write_text(json.dumps({"phases": [{"flops_in_flight_share": x} for x in (1.0, 0.5)]}))
+    shares, rest = ("flops_in_flight_share", "compute_in_flight_share"), {"gossip_bytes": 1}
+    phases = [dict.fromkeys(shares, x) | rest | {"sent_at": []} for x in (1.0, 0.5)]
+    audit.write_text(json.dumps({"phases": phases, "gossips": True, "allreduce": None}))
     flags = ["--config=configs/quickstart.py", f"--profile={written(tmp_path)}", "--nodes=4"]
     flags += [f"--json={tmp_path / 'plan.json'}", f"--audit={audit}"]
     done = runs.call("plan", *flags, "--set", "bandwidth=1Gbit/s", "latency=0", "engine=spmd")
