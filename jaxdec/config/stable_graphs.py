@@ -7,6 +7,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms, analysis, errors
 from jaxdec import topology as topologies
+from jaxdec.config import random_graphs
 from jaxdec.distributed import engine_table
 from jaxdec.topology import Topology, consensus, pairs
 
@@ -73,6 +74,7 @@ def graph_problem(topology: Topology) -> str | None:
     try:
         consensus.check(topology)
     except ValueError as error:
+        random_graphs.check_links(topology)  # Dead links are refused as the likelier cause.
         return str(error)
     return None
 
