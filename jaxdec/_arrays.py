@@ -6,16 +6,24 @@ import mmap
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from jaxdec._typing import PyTree
 
 _ALIGNMENT = 64
+# Spreads node indices over all bits, so that no node gets a neighbouring seed such as `key=1`.
+_SPREAD = 0x9E3779B9
 
 
 def is_key(x: Any) -> bool:
     """Returns whether `x` is an array of typed PRNG keys, or the `ShapeDtypeStruct` of one."""
     return hasattr(x, "dtype") and jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
+
+
+def key_mask(node: Any) -> jax.Array:
+    """Returns the bits in which a node's PRNG keys differ from those of node 0."""
+    return jnp.asarray(node).astype(jnp.uint32) * jnp.uint32(_SPREAD)
 
 
 def tree_bytes(tree: PyTree) -> int:

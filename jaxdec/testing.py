@@ -130,7 +130,8 @@ class _Problem:
 
         params = self._unravel(x)
         grads = self._unravel(curvature * (x - target))
-        offered = {keywords.STEP: t, "value": value_fn(params), "grad": grads, "value_fn": value_fn}
+        offered = {keywords.STEP: t, "value": value_fn(params), "grad": grads}
+        offered |= dict.fromkeys(keywords.FUNCTIONS, value_fn)
         extra = {"phase": phase, "key": jax.random.key(t)} | {name: offered[name] for name in args}
         updates, state = self._tx.update(grads, state, params, **extra)
         return ravel_pytree(optax.apply_updates(params, updates))[0], state

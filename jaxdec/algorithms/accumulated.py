@@ -78,17 +78,17 @@ def scale_by_accumulated_adam(
 
         def direction(g: jax.Array, mu: jax.Array, nu: jax.Array) -> jax.Array:
             m = (b1 * mu + (1 - b1) * g) / bias1.astype(g.dtype)
-            v = (b2 * nu + (1 - b2) * g * g) / bias2.astype(g.dtype)
+            v = (b2 * nu + (1 - b2) * g * g.conj()) / bias2.astype(g.dtype)
             return m / (jnp.sqrt(v) + eps)
 
-        def close(decay: float, power: int, moment: jax.Array, mean: jax.Array) -> jax.Array:
-            return jnp.where(closes, decay * moment + (1 - decay) * mean**power, moment)
+        def close(decay: float, moment: jax.Array, new: jax.Array) -> jax.Array:
+            return jnp.where(closes, decay * moment + (1 - decay) * new, moment)
 
         mean = jax.tree.map(lambda b, g: b + g / window, state.window_mean, updates)
         new_state = AccumulatedAdamState(
             steps=optax.safe_increment(state.steps),
-            mu=jax.tree.map(lambda mu, b: close(b1, 1, mu, b), state.mu, mean),
-            nu=jax.tree.map(lambda nu, b: close(b2, 2, nu, b), state.nu, mean),
+            mu=jax.tree.map(lambda mu, b: close(b1, mu, b), state.mu, mean),
+            nu=jax.tree.map(lambda nu, b: close(b2, nu, b * b.conj()), state.nu, mean),
             window_mean=jax.tree.map(lambda b: jnp.where(closes, jnp.zeros_like(b), b), mean),
         )
         return jax.tree.map(direction, updates, state.mu, state.nu), new_state

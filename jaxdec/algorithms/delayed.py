@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdec._typing import PyTree
-from jaxdec.algorithms import blocks
+from jaxdec.algorithms import blocks, keywords
 from jaxdec.algorithms.averaging import divided_by_weight, mean_gradients, mean_value
 from jaxdec.algorithms.keywords import STEP
 from jaxdec.errors import warn
@@ -194,7 +194,7 @@ def _warn_of_frozen(update: Callable[[Any], optax.Updates], params: optax.Params
 def _check_arguments(params: optax.Params | None, extra: dict[str, Any]) -> None:
     if params is None:
         raise ValueError("params=None, but a delayed all-reduce needs them; pass them to update")
-    if "value_fn" in extra:
+    if extra.keys() & keywords.FUNCTIONS:
         raise ValueError(
             "a line search with value_fn cannot use the delayed all-reduce, whose gradient is of "
             "the previous batch; use the all-reduce without delay"

@@ -10,7 +10,7 @@ import gc
 import inspect
 import numbers
 import types
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -19,10 +19,16 @@ import optax
 from jaxdec.errors import ConfigError
 
 STEP = "step"
-_OF_LOSS = ((), ("value",), ("value", "grad", "value_fn"))
+FUNCTIONS = "value_fn", "obj_fn"  # What line searches and Sophia call the loss of the parameters.
+_OF_LOSS = ((), ("value",), ("obj_fn",), ("value", "grad", "value_fn"))
 CHOICES = (*_OF_LOSS, *((STEP, *names) for names in _OF_LOSS))
 # What an update may raise if a keyword is missing, or if it expects other parameters.
 MISMATCHES = (AssertionError, AttributeError, LookupError, TypeError, ValueError)
+
+
+def with_functions(extra: dict[str, Any], wrap: Callable[[Any], Any]) -> dict[str, Any]:
+    """Returns the keywords `extra` with `wrap(f)` in place of each function of the parameters."""
+    return extra | {name: wrap(extra[name]) for name in FUNCTIONS if extra.get(name)}
 
 
 def tolerant(optimizer: Any) -> optax.GradientTransformationExtraArgs:

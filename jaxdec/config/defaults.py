@@ -543,6 +543,12 @@ FIELDS: dict[str, tuple[object, str]] = {
         "Whether each node's model is evaluated on the shared test sets, besides the mean model. "
         "None does so except with all-reduce, whose nodes report the mean model's metrics.",
     ),
+    "learned_state": (
+        str,
+        "What several nodes do with state that they compute from their batches, and that the "
+        "training loss reads: 'shared' averages it whenever they exchange parameters, as for a "
+        "codebook, and 'local' leaves each node its own, as for a recurrent carry.",
+    ),
     "recalibrate_batches": (
         0,
         "Global training batches on which the mean model recomputes its batch statistics. "

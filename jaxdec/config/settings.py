@@ -224,17 +224,20 @@ class Settings:
     eval_nodes: bool | None = None
     keep_every: int | None = None
     skip_batches: ranges.Ranges = ()
-    assigns: bool = False  # Whether the loss assigns to trained parameters.
+    # Whether the loss assigns to trained parameters, or the nodes exchange some of the state.
+    needs_whole_step: bool = False
     has_infinite: bool = False  # Whether the trained parameters begin with infinite entries.
 
-    def for_model(self, *, assigns: bool, has_infinite: bool) -> "Settings":
+    def for_model(self, *, needs_whole_step: bool, has_infinite: bool) -> "Settings":
         """Returns the settings with the two attributes that depend on the model and its loss."""
-        if assigns and self.wire_compression:
+        if needs_whole_step and self.wire_compression:
             raise ConfigError(
-                "config.wire_compression=True sends parameters before the loss runs, but the loss "
-                "assigns to trained parameters; set config.wire_compression=False"
+                "config.wire_compression=True sends only parameters, and before the loss runs, but "
+                "the loss assigns to them or the nodes share state; set it to False"
             )
-        return dataclasses.replace(self, assigns=assigns, has_infinite=has_infinite)
+        return dataclasses.replace(
+            self, needs_whole_step=needs_whole_step, has_infinite=has_infinite
+        )
 
     @property
     def traits(self) -> engine_table.Engine:
@@ -246,7 +249,8 @@ class Settings:
         """Whether the host (MPI) engine can update and send one group of parameters at a time."""
         name = self.algorithm.name
         overlaps = name in factories.OVERLAPPING and not self.algorithm.waits_for_gradient
-        is_plain = self.sync is None and self.mesh.devices_per_node == 1 and not self.assigns
+        is_plain = self.sync is None and self.mesh.devices_per_node == 1
+        is_plain &= not self.needs_whole_step
         is_plain &= not self.has_references and self.gossip_momentum is None
         sums = name == "allreduce" and self.wire_dtype is None
         return self.traits.is_synchronous_mpi and is_plain and (overlaps or sums)

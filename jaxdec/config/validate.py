@@ -71,10 +71,12 @@ _RANGES: dict[str, _Range] = {
         lambda x: 0 <= x <= momentum.LARGEST,
         f"in [0, {momentum.LARGEST}], or None",
     ),
+    "learned_state": (lambda x: x in ("shared", "local"), "'shared', 'local' or None"),
     "watchdog_seconds": (lambda x: x > 0, "above 0"),
 }
 # These may be None.
 _OPTIONAL = (
+    "learned_state",
     "eval_batch",
     "eval_examples",
     "data.workers",

@@ -26,6 +26,8 @@ class Feature(enum.Enum):
     GOSSIP_MOMENTUM = "`gossip_momentum`"
     DELAYED = "`algorithm.delayed`"
     SHARES = "`node_microbatches`"
+    SHARED_STATE = '`learned_state="shared"`'
+    COMPLEX = "complex parameters"
 
 
 class Connection(enum.Enum):
@@ -93,7 +95,7 @@ TABLE = {
     "async": Engine(
         Connection.MPI,
         is_synchronous=False,
-        features=frozenset({Feature.OWN_STARTS}),
+        features=frozenset({Feature.OWN_STARTS, Feature.COMPLEX}),
     ),
     "peers": Engine(
         Connection.HUB,

@@ -127,7 +127,9 @@ def make_gradient_fn(program: Program) -> GradientFn:
         key = jax.random.fold_in(jax.random.key(settings.seed), number)
         key = jax.random.fold_in(key, worker)
         frozen = program.objective.at_step(frozen, number)
+        statistics = program.objective.toggled(statistics, worker)
         (metrics, grads), statistics, _ = gradient(params, statistics, frozen, batch, key)
+        statistics = program.objective.toggled(statistics, worker)
         metrics = {**metrics, "gradient_norm": optax.tree.norm(grads)}
         offered: dict[str, Any] = {NODE: worker, WEIGHT: metrics.get(WEIGHT)}
         offered |= {"value": metrics.pop(VALUE, None), ASSIGNED: metrics.pop(ASSIGNED, None)}

@@ -797,7 +797,7 @@ class Gossip:
         The axis sizes must match the topology. Unless `explicit_phase` is set, this also looks for
         optimizer wrappers that could make a node skip the round.
         """
-        check_floating(tree)
+        check_floating(tree, may_be_complex=self.wire_dtype is None)
         if not any(self.topology.rounds):  # Without edges, no axis needs to be bound.
             return
         if not self.explicit_phase:
@@ -829,10 +829,15 @@ class Gossip:
             raise ValueError(_missing_key_message(f"wire_dtype={self.wire_dtype!r}"))
 
 
-def check_floating(tree: PyTree) -> None:
+def check_floating(tree: PyTree, *, may_be_complex: bool = False) -> None:
     """Raises TypeError if a leaf is not floating-point."""
     for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
-        if not jnp.issubdtype(jnp.result_type(leaf), jnp.floating):
+        if jnp.iscomplexobj(leaf) and not may_be_complex:
+            raise TypeError(
+                f"{jax.tree_util.keystr(path)} is complex, and cannot be rounded for sending; set "
+                "wire_dtype=None"
+            )
+        if not jnp.issubdtype(jnp.result_type(leaf), jnp.inexact):
             raise TypeError(
                 f"gossip averages floating-point leaves; {jax.tree_util.keystr(path)} has "
                 f"dtype {jnp.result_type(leaf)}: leave it out of the tree"

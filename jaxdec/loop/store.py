@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
-from jaxdec.loop import data_order, tuning_checks
+from jaxdec.loop import data_order, model_checks, tuning_checks
 from jaxdec.loop.identity import fingerprint
 from jaxdec.loop.reporting import scoring
 from jaxdec.loop.reporting.metrics import read_records
@@ -86,6 +86,8 @@ class Store:
             self._saved_config = self._config_in(self.source.folder)
             if not self.run.settings.traits.is_synchronous:
                 self._check_position(self._position(self._open_source(self.source)))
+        continued = [folder, self.source and self.source.folder]
+        model_checks.check(self.run, [each for each in continued if each is not None])
         if tokens := tuning_checks.untrained_tokens(self.run):
             has_begun = self.source is not None or self._newest() is not None
             tuning_checks.refuse_untrained(tokens, self.run.program, has_begun=has_begun)

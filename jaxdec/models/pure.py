@@ -1,5 +1,6 @@
 """Converts NNX modules, Linen modules and pytrees to pure functions of their arrays."""
 
+import dataclasses
 import functools
 import inspect
 from collections.abc import Callable, Collection
@@ -10,11 +11,11 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
-from jaxdec._arrays import tree_bytes
+from jaxdec._arrays import is_key, tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.models.adapters import container, flax_linen, flax_nnx, pytree
-from jaxdec.models.adapters.base import Adapter, Use, as_filter, is_array
+from jaxdec.models.adapters.base import Adapter, Use, as_filter, by_name, is_array, with_key_data
 from jaxdec.models.sharding import Annotation, read_annotations
 
 
@@ -110,9 +111,12 @@ def take_apart(
     elif container.modules_in(model):
         adapter, parts = container.split(model, chosen, use, state)
     else:
-        adapter, parts = pytree.split(model, chosen, use)
+        adapter, parts = pytree.split(model, chosen, checks=use is not None)
     _check(parts.params, type(model).__name__, trainable)
     dtypes = adapter.compute_dtypes(parts)
+    keys = {k: jax.random.key_impl(x) for k, x in by_name(parts.statistics).items() if is_key(x)}
+    adapter = dataclasses.replace(adapter, key_types=keys)
+    parts = parts._replace(statistics=with_key_data(parts.statistics))
     return Pure(*parts, dtypes, adapter.call, adapter.bind, adapter, read_annotations(model))
 
 

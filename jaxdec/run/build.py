@@ -29,7 +29,7 @@ from jaxdec.models.gpt import Gpt
 from jaxdec.models.node_mesh import has_stacked
 from jaxdec.models.pure import Pure, with_master_weights
 from jaxdec.models.sharding import Annotation
-from jaxdec.run import balance, device_memory, node_starts, precision
+from jaxdec.run import balance, device_memory, model_needs, node_starts, precision
 from jaxdec.run.initialization import (
     frozen_initializer,
     initializes_infinite,
@@ -41,7 +41,8 @@ from jaxdec.run.program import Program, nodes_of, weight_bytes
 from jaxdec.run.run import Run
 from jaxdec.run.run_data import RunData
 from jaxdec.run.tasks.builtin import make_task
-from jaxdec.run.tasks.objective import WEIGHT, Objective, objective
+from jaxdec.run.tasks.objective import WEIGHT, Objective
+from jaxdec.run.tasks.tracing import objective
 from jaxdec.run.tasks.used_columns import columns_read
 from jaxdec.topology import isolated
 
@@ -141,7 +142,7 @@ def build(
         if trains and made.pure.initialize:
             has_infinite = initializes_infinite(made.pure, placement, specs)
             made = dataclasses.replace(made, has_infinite=has_infinite)
-    settings = settings.for_model(assigns=bool(made.assigned), has_infinite=made.has_infinite)
+    settings, made = model_needs.matched(settings, made)
     if trains and settings.participation < 1:
         settings = _recalibrating(settings, made, dataset)
         config = settings.config
@@ -243,7 +244,10 @@ def make_algorithm(
         )
     may_average_gradients = settings.algorithm.name in (*factories.ALL_REDUCING, factories.OWN)
     extra_args = (WEIGHT,) if may_average_gradients and WEIGHT in objective.metrics else ()
-    algorithm = Algorithm(settings, own, None, extra_args, settings.sync, own_outer)
+    exchange = model_needs.exchange(settings, objective)
+    algorithm = Algorithm(
+        settings, own, None, extra_args, settings.sync, own_outer, exchange=exchange
+    )
     if own is None and own_outer is None and not algorithm.has_method:
         return algorithm.adapted(objective, gossip)
     return calling.find(algorithm, objective, gossip, batch_shapes)
@@ -329,10 +333,13 @@ def _with_starts(run: Run, model_of_node: Callable[[int], Any]) -> Run:
     """Returns the run with the initial weights that `model_of_node` gives each of its nodes."""
     node_starts.check_supported(run.program.algorithm, run.program.gossip, run.program.model.params)
     batch = run.program.batches[0]
+    first = functools.partial(
+        _first_batch, run.settings, run.task, run.data.dataset, run.data.parts
+    )
 
     def objective_of_node(node: int) -> Objective:
         options: Any = {"seed": run.settings.seed, "trainable": run.task.trainable}
-        made = objective(model_of_node(node), run.task.loss, batch, **options)
+        made = objective(model_of_node(node), run.task.loss, batch, first_batch=first, **options)
         return dataclasses.replace(made, pure=with_master_weights(made.pure))
 
     starts = node_starts.read(objective_of_node, run.program.own_nodes, batch)
@@ -449,9 +456,9 @@ def _objective(
             validate.check_own_tests(settings)
     if isinstance(task.model, sources.EachNode):
         task = dataclasses.replace(task, model=task.model.load(0))
-    made = objective(
-        task.model, task.loss, batch, seed=settings.seed, trainable=task.trainable, lazy=lazy
-    )
+    options: Any = {"seed": settings.seed, "trainable": task.trainable, "lazy": lazy}
+    first_batch = functools.partial(_first_batch, settings, task, dataset, parts, nodes[0])
+    made = objective(task.model, task.loss, batch, first_batch=first_batch, **options)
     if made.spans_nodes:
         validate.check_axis_spans_nodes(settings)
     pure = made.pure
@@ -469,6 +476,26 @@ def _objective(
     takes_zeros = settings.algorithm.name in (*factories.OVERLAPPING, "allreduce")
     repeats = isinstance(dataset, sources.UserData) or not takes_zeros
     return task, precision.with_loss_scale(made, repeats=repeats)
+
+
+def _first_batch(
+    settings: Settings,
+    task: Task,
+    dataset: data.Dataset | sources.UserData,
+    parts: Sequence[np.ndarray],
+    node: int = 0,
+) -> data.Batch:
+    """Returns node 0's first batch without consuming it. Peers take that of their own `node`."""
+    is_alone = not (settings.is_one_node or jax.process_count() > 1)
+    if isinstance(task.train, sources.EachNode) and not (is_alone or settings.traits.uses_hub):
+        raise ConfigError(
+            "the Linen module computes initial variables from its batch, but with "
+            "train=each_node(...) only one process has that of node 0; initialize it yourself, and "
+            "pass module.bind(variables)"
+        )
+    batches = settings.batches(dataset, parts, [node if settings.traits.uses_hub else 0], 1)
+    [batch] = sources.drawn(batches)
+    return jax.tree.map(lambda x: x[0], batch)
 
 
 def _place(settings: Settings, devices: Sequence[jax.Device] | None) -> Placement:

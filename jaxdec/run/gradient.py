@@ -13,6 +13,7 @@ import optax
 
 from jaxdec._typing import PyTree
 from jaxdec.config.factories import MAX_UNROLLED_MICROBATCHES
+from jaxdec.models.adapters.base import picked, replaced
 from jaxdec.run.shares import Shares
 from jaxdec.run.tasks import loss_scale
 from jaxdec.run.tasks.assignments import ASSIGNED, Assigning, no_changes
@@ -130,6 +131,8 @@ def make_gradient(
         count = accumulate if shares is None else shares.count(axes)
         inner = with_changes if objective.assigned else gradient
         (metrics, grads), after, mixed = inner(params, before, *args, **keywords)
+        if objective.conjugates:
+            grads = jax.tree.map(jnp.conj, grads)
         return (metrics | loss_scale.metrics(before, after, count), grads), after, mixed
 
     return with_scale
@@ -279,12 +282,15 @@ def _microbatch_gradient(
     metrics and the gradient are multiplied by w / `total`.
     """
 
-    def loss_fn(params: PyTree) -> tuple[jax.Array, tuple[Metrics, PyTree]]:
-        value, metrics, changed = objective(params, statistics, frozen, *microbatch, train=True)
+    def loss_fn(params: PyTree, overwritten: PyTree) -> tuple[jax.Array, tuple[Metrics, PyTree]]:
+        state = _replacing(statistics, overwritten)
+        value, metrics, changed = objective(params, state, frozen, *microbatch, train=True)
         return value, (metrics, changed)
 
     def differentiate(scale: jax.Array | None) -> loss_scale.Differentiated:
-        value, backward, (metrics, changed) = jax.vjp(loss_fn, params, has_aux=True)
+        own = statistics.statistics if isinstance(statistics, Assigning) else statistics
+        old = picked(own, objective.overwritten)
+        value, backward, (metrics, changed) = jax.vjp(loss_fn, params, old, has_aux=True)
         weight = metrics.pop(WEIGHT, jnp.ones((), value.dtype))
         share = jnp.ones_like(value)
         if total is not None:
@@ -293,7 +299,8 @@ def _microbatch_gradient(
         # Compute the metrics first, or XLA may keep the model's outputs alive in the backward pass.
         known = value + sum(jnp.where(x > 0, 1, 0).astype(value.dtype) for x in metrics.values())
         seed = after(known, share)
-        (grads,) = backward(seed if scale is None else (seed * scale).astype(seed.dtype))
+        grads, new = backward(seed if scale is None else (seed * scale).astype(seed.dtype))
+        changed = _replacing(changed, new)
         return loss_scale.Differentiated(value, grads, metrics | {WEIGHT: weight}, changed)
 
     value, grads, metrics, changed = loss_scale.gradient(
@@ -315,6 +322,12 @@ def _microbatch_gradient(
     )
     changed = jax.tree.map(lambda old, new: jnp.where(weight == 0, old, new), statistics, changed)
     return (metrics | {WEIGHT: weight}, grads), changed
+
+
+def _replacing(statistics: PyTree, arrays: dict[str, jax.Array]) -> PyTree:
+    if isinstance(statistics, Assigning):
+        return statistics._replace(statistics=replaced(statistics.statistics, arrays))
+    return replaced(statistics, arrays)
 
 
 def _if_finite(loss: jax.Array, new: jax.Array, old: jax.Array) -> jax.Array:

@@ -17,7 +17,7 @@ from jaxdec.run import schedules
 from jaxdec.run.program import Program
 from jaxdec.run.step import make_node_step
 from jaxdec.topology import isolated
-from jaxdec.workdir.state import AXES, NODE, TrainState
+from jaxdec.workdir.state import AXES, TrainState
 from jaxdec.xla.dispatch import Lifted
 
 ALONE = Gossip(isolated(1))
@@ -64,8 +64,6 @@ def _node_step(
     tx = algorithm(ALONE, lambda _: program.settings.schedule(state.step))
 
     def update(grads: PyTree, outer: LocalStepsState, params: PyTree, **extra: Any) -> Any:
-        if NODE in extra:  # A joiner has copied the key from which the optimizer draws noise.
-            extra[NODE] = np.uint32(identity)
         changes, inner = tx.update(grads, outer.inner, params, **extra)
         changes = jax.tree.map(lambda u, x: jnp.asarray(u, x.dtype), changes, params)
         if program.settings.config.outer.join_warmup_steps:
@@ -78,4 +76,5 @@ def _node_step(
         accumulate=program.settings.accumulate,
         seed=seed,
         extra_args=algorithm.extra_args,
+        identity=np.uint32(identity),  # A joiner has copied the keys from which it draws.
     )(state, batch, frozen, phase=0)

@@ -229,9 +229,11 @@ class Program:
             may_search=self.algorithm.may_search(self.gossip, self.model.params),
         )
         given = self.given_rounds
-        step = (
-            make(self.tx) if given is None else given.node_step(make, self.algorithm, self.gossip)
-        )
+        if given is None:
+            step = make(self.tx)
+        else:
+            shared = self.algorithm.exchange.averaged if self.algorithm.exchange else ()
+            step = given.node_step(make, self.algorithm, self.gossip, shared)
         step = communication.streams_of(self.settings, platform).apply(step)
         sends_shares = self.settings.lift == "mesh" and self.settings.mesh.data > 1
         has_stages = hierarchical or self.gossip.parts > 1 or sends_shares or has_two_hops

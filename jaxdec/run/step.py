@@ -6,15 +6,17 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from jaxdec._typing import PyTree
-from jaxdec.algorithms.keywords import STEP
+from jaxdec.algorithms.keywords import FUNCTIONS, STEP
 from jaxdec.gossip import Delivered, Gossip
+from jaxdec.models.adapters.base import by_name, replaced
 from jaxdec.run.gradient import VALUE, Interleave, Mix, make_gradient, make_value_fn
 from jaxdec.run.shares import Shares
 from jaxdec.run.tasks.assignments import ASSIGNED
-from jaxdec.run.tasks.objective import WEIGHT, MeshObjective, Objective
+from jaxdec.run.tasks.objective import MODEL_STATE, WEIGHT, MeshObjective, Objective
 from jaxdec.workdir.state import NODE, TrainState
 from jaxdec.xla.sequential import with_sequential_products
 
@@ -77,6 +79,7 @@ def make_node_step(
     extra_args: Collection[str] = (),
     shares: Shares | None = None,
     may_search: bool = False,
+    identity: np.uint32 | None = None,
 ) -> NodeStep:
     """Returns a function that runs one node's training step.
 
@@ -94,17 +97,18 @@ def make_node_step(
         that communication can overlap with them.
       in_halves: Whether the microbatches run in two loops, with a transfer beside each.
       overlapped: Overlaps gossip with the gradient. If None, gossip happens inside `tx.update`.
-      extra_args: Which of "value", "grad", "value_fn" and "weight" to pass to `tx.update`. The
-        first three are as in optax. "weight" is a metric of the loss, such as the batch's token
-        count. It may also list `STEP`, the run's step, `NODE`, the node's index, and `ASSIGNED`,
-        the changes that the loss made to the parameters.
+      extra_args: Which of "value", "grad", "value_fn", "obj_fn" and "weight" to pass to
+        `tx.update`. The first four are as in optax. "weight" is a metric of the loss, such as the
+        batch's token count. It may also list `STEP`, the run's step, `NODE`, the node's index,
+        `ASSIGNED`, the changes that the loss made to the parameters, and `MODEL_STATE`.
       shares: Each node's own number of microbatches. The batch then comes from `shares.deal`.
         Unless `tx` gets "weight", a node's gradient counts in proportion to its share.
       may_search: Whether `tx` may call "value_fn" in a loop or branch that differs between nodes.
+      identity: The index of the node, if the mapped axes do not enumerate all nodes.
     """
     sharing: Any = {"shares": shares, "axes": axes, "scaled": WEIGHT not in extra_args}
-    if objective.assigned or objective.has_infinite:
-        overlapped = None  # It would send the parameters before `tx` has prepared them.
+    if objective.assigned or objective.has_infinite or MODEL_STATE in extra_args:
+        overlapped = None  # It would send only the parameters, and before `tx` has prepared them.
     interleave: Any = {} if overlapped is None else {"interleave": overlapped.interleave}
     gradient = make_gradient(
         objective,
@@ -126,7 +130,11 @@ def make_node_step(
         key, shared = _keys(seed, state.step, axes)
         if shares is not None:
             key = _microbatch_keys(seed, state.step, axes, shares)
-        given = state.params, state.statistics, objective.at_step(frozen, state.step), batch, key
+        node: Any = identity
+        if identity is None and (NODE in extra_args or objective.advanced_keys):
+            node = jax.lax.axis_index(axes)
+        statistics = objective.toggled(state.statistics, node)
+        given = state.params, statistics, objective.at_step(frozen, state.step), batch, key
         if overlapped is None:
             (metrics, grads), statistics, params = gradient(*given)
             update = tx.update
@@ -137,21 +145,28 @@ def make_node_step(
         offered = {
             "value": metrics.pop(VALUE, None),
             "grad": grads,
-            "value_fn": lambda params: value(params, given[1:]),
+            **dict.fromkeys(FUNCTIONS, lambda params: value(params, given[1:])),
+            MODEL_STATE: by_name(statistics),
             STEP: state.step,
             WEIGHT: metrics.get(WEIGHT),
             ASSIGNED: metrics.pop(ASSIGNED, None),
-            NODE: jax.lax.axis_index(axes) if NODE in extra_args else None,
+            NODE: node,
         }
         extra = {"phase": phase, "key": shared} | {name: offered[name] for name in extra_args}
         if isinstance(objective, MeshObjective) and objective.orders_products:
             update = with_sequential_products(update)
         updates, opt_state = update(grads, state.opt_state, params, **extra)
+        if MODEL_STATE in extra_args:
+            updates, exchanged = updates
+            statistics = replaced(statistics, exchanged)
         if shares is not None:  # The logged means count each microbatch once.
             metrics.setdefault(WEIGHT, shares.count(axes) / accumulate)
         outputs = {f"train/{name}_nodes": x for name, x in metrics.items()}
         outputs["train/gradient_norm_nodes"] = _norm(grads)
-        params = optax.apply_updates(params, updates)
+        params, statistics = (
+            optax.apply_updates(params, updates),
+            objective.toggled(statistics, node),
+        )
         return TrainState(state.step + 1, params, statistics, opt_state), outputs
 
     return node_step

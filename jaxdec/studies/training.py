@@ -23,8 +23,10 @@ from jaxdec.studies.comparison import Comparison
 from jaxdec.studies.variants import VALIDATION, Variant, replayable
 from jaxdec.trainer import arguments
 from jaxdec.workdir.workdir import has_begun, write_json
+from jaxdec.xla import meshless
 
 
+@meshless.entry_point
 def compare(
     model: Model,
     loss: Loss,

@@ -28,8 +28,10 @@ from jaxdec.workdir.frozen_files import has_frozen, read_frozen
 from jaxdec.workdir.stored import StoredState
 from jaxdec.workdir.stored_arrays import mean_of
 from jaxdec.workdir.workdir import saved_config, split_path
+from jaxdec.xla import meshless
 
 
+@meshless.entry_point
 def load(workdir: storage.PathLike, model: Any = None, *, trust_code: bool = False) -> Result:
     """Loads the result of a run from a checkpoint in its workdir.
 

@@ -29,8 +29,10 @@ from jaxdec.run.run import Run
 from jaxdec.trainer import arguments
 from jaxdec.trainer.experiment import Experiment
 from jaxdec.workdir import lock, stored, workdir
+from jaxdec.xla import meshless
 
 
+@meshless.entry_point
 def fit(
     model: Model,
     loss: Loss,
@@ -45,6 +47,7 @@ def fit(
     participation: float = 1.0,
     weight_nodes: str = "equal",
     algorithm: str | Mapping[str, object] | None = None,
+    learned_state: Literal["shared", "local"] | None = None,
     local_steps: int | Literal["auto"] | None = None,
     outer: Optimizer | str | Mapping[str, object] | None = None,
     delay: int = 0,
@@ -106,6 +109,10 @@ def fit(
         "allreduce" to apply the same optimizer to the mean gradient of all nodes, without gossip.
         With `dict(name="allreduce", delayed=True)`, that mean is one step late, as in
         `algorithms.delayed_allreduce`.
+      learned_state: For state that the model computes from its batches, and that the training loss
+        reads. With "shared", the nodes average it along with the parameters, as a codebook needs.
+        With "local", each keeps its own, as a recurrent carry needs. Several nodes need one of the
+        two if the model has such state. BatchNorm, FP8 scales, counters and keys need neither.
       local_steps: The number of steps that each node takes between model exchanges, for slow
         networks. If set, `optimizer` runs without communication, and `outer` combines the nodes.
         With "auto", peers measure their steps and links to choose it, `delay`, `fragments` and the
@@ -173,6 +180,7 @@ def fit(
             participation=participation,
             weight_nodes=weight_nodes,
             algorithm=algorithm,
+            learned_state=learned_state,
             local_steps=local_steps,
             outer=outer,
             delay=delay,
@@ -223,6 +231,7 @@ def release_memory() -> None:
     gc.collect()
 
 
+@meshless.entry_point
 def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[str, Any]:
     """Evaluates the newest checkpoint in a workdir without writing anything.
 
@@ -249,12 +258,13 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
     state, _ = restore.load_resized(source, like, run.program.placement, "mean")
     evaluation = run.evaluator.create()
     scores = evaluation(
-        state.params, state.statistics, int(state.step), run.program.node_weights(state)
+        *state.evaluated(), int(state.step), run.program.node_weights(state)
     ) | run.evaluator.final_scores(evaluation, state)
     scores = {name: x for name, x in scores.items() if not isinstance(x, Lines)}
     return {"step": saved.step} | {name: np.asarray(v).tolist() for name, v in scores.items()}
 
 
+@meshless.entry_point
 def train_and_evaluate(
     config: ConfigDict, folder: storage.PathLike, world: World | None = None
 ) -> dict[str, Any]:

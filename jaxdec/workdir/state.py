@@ -1,6 +1,7 @@
 """The state of a run."""
 
 import re
+from collections.abc import Callable
 from typing import Any
 
 import flax.struct
@@ -10,6 +11,7 @@ import optax
 from jaxdec._typing import PyTree
 from jaxdec.gossip import Gossip
 from jaxdec.models.adapters.base import by_name
+from jaxdec.workdir import array_names, evaluation_point
 
 # The keyword of `update` with the index of the node.
 NODE = "node"
@@ -34,6 +36,21 @@ class TrainState:
     def node_weights(self) -> jax.Array | None:
         """The field `push_weight` of each node's optimizer, if any. See `Program.node_weights`."""
         return push_weights(self.opt_state, self.params)
+
+    def evaluated(self, read: Callable[[Any], Any] = lambda x: x) -> tuple[PyTree, PyTree]:
+        """Returns the nodes' models: their `evaluation_point`, and their statistics.
+
+        `read` is first applied to each array that is needed.
+        """
+        arrays = array_names.named_leaves({"params": self.params, "opt_state": self.opt_state})
+        sources = evaluation_point.sources(arrays)
+
+        def weights(name: str, y: Any) -> Any:
+            others = [read(arrays[each]) for each in sources.get(name, ())]
+            return evaluation_point.of(read(y), *others) if others else read(y)
+
+        params = array_names.map_named(weights, {"params": self.params})["params"]
+        return params, jax.tree.map(read, self.statistics)
 
 
 def push_weights(opt_state: PyTree, params: PyTree = None) -> Any:

@@ -26,6 +26,7 @@ from jaxdec.workdir import (
     across_nodes,
     array_names,
     checksums,
+    evaluation_point,
     per_node,
     scale_state,
 )
@@ -33,6 +34,7 @@ from jaxdec.workdir.state import push_weights
 from jaxdec.workdir.stored_arrays import (
     Index,
     StoredArray,
+    StoredPoint,
     mean_of,
     open_tree,
     place,
@@ -155,6 +157,22 @@ class StoredState:
         return tree | {"params": jax.tree.map(weighted, tree["params"])}
 
     @functools.cached_property
+    def model(self) -> dict[str, Any]:
+        """The "params" at their `evaluation_point`, and the "statistics"."""
+        arrays = array_names.named_leaves(self.tree)
+
+        def weights(name: str, y: StoredArray) -> StoredArray:
+            others = tuple(arrays[each] for each in self._sources.get(name, ()))
+            return StoredPoint(**vars(y), others=others) if others else y
+
+        params = array_names.map_named(weights, {"params": self.tree["params"]})
+        return params | {"statistics": self.tree.get("statistics")}
+
+    @functools.cached_property
+    def _sources(self) -> dict[str, tuple[str, str]]:
+        return evaluation_point.sources(array_names.named_leaves(self.tree))
+
+    @functools.cached_property
     def nodes(self) -> int:
         """The number of saved nodes."""
         return jax.tree.leaves(self._opened[0]["params"])[0].shape[0]
@@ -197,10 +215,13 @@ class StoredState:
     def verify(self, *, models_only: bool = False) -> None:
         """Raises `DamagedCheckpointError` if a checksum is wrong.
 
-        With `models_only`, the optimizer state is skipped where it has its own checksums.
+        With `models_only`, the optimizer state is skipped where it has its own checksums, unless
+        the models depend on it.
         """
         if not self._is_verified:
             self._verify(models_only)
+            if models_only and self._sources:
+                self.verify()
         self._is_verified |= not models_only
 
     def _verify(self, models_only: bool = False) -> None:
@@ -231,10 +252,12 @@ class StoredState:
         """Returns lazy handles to the checkpoint's arrays, keyed by dotted path.
 
         `like` is a `TrainState`, a dict of some of its fields, or a `Selection`. If an array was
-        saved under another path, the key is its path in `like`.
+        saved under another path, the key is its path in `like`. A dict gets the arrays of `model`.
         """
         wanted = array_names.named_leaves(like)
-        saved = {part: self.tree.get(part) for part in like} if type(like) is dict else self.tree
+        saved = self.tree
+        if type(like) is dict:
+            saved = {part: (self.tree | self.model).get(part) for part in like}
         named = array_names.named_leaves(saved)
         arrays = migration.upgraded(named, wanted, self._workdir, self.nodes)
         # A checkpoint of a run with another dtype may lack the loss scale, or have an unused one.

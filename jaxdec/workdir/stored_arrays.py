@@ -14,9 +14,9 @@ from etils import epy
 from jaxdec import stacking, storage
 from jaxdec._typing import PyTree
 from jaxdec.migration import unmerged
-from jaxdec.models.adapters.base import is_key
+from jaxdec.models.adapters.base import is_key, is_overwritten
 from jaxdec.storage import retried
-from jaxdec.workdir import empty_arrays
+from jaxdec.workdir import empty_arrays, evaluation_point
 
 with epy.lazy_imports():
     import orbax.checkpoint as ocp
@@ -80,10 +80,12 @@ class StoredArray:
                 yield from self.read((slice(first, min(first + size, self.shape[0])), *index))
 
     def mean(self, index: Index = ()) -> np.ndarray:
-        """Returns the mean of `array[i][index]` over nodes i, computed as a running sum."""
+        """Returns the mean of `array[i][index]` over nodes i, or the maximum of FP8 scales."""
         if self.is_shared:
             return self.row(0, index)
         rows = self.rows(index)
+        if is_overwritten(self.name):
+            return functools.reduce(np.maximum, rows)
         if not jnp.issubdtype(self.dtype, jnp.inexact):
             return np.asarray(stacking.mean(np.stack(list(rows))))
         if self.weights is not None:
@@ -106,6 +108,23 @@ class StoredArray:
         return retried(
             f"reading {self.name} in {folder}", lambda: use(ts.open(spec, read=True).result())
         )
+
+
+@dataclasses.dataclass(frozen=True)
+class StoredPoint(StoredArray):
+    """The `evaluation_point` of a stored parameter, which `others` of the optimizer determine."""
+
+    others: tuple[StoredArray, ...] = ()
+
+    def read(self, index: Index = ()) -> np.ndarray:
+        if self.is_shared:
+            return super().read(index)
+        z, b1 = self.others
+        return evaluation_point.of(super().read(index), z.read(index), b1.read(index[:1]))
+
+    def row(self, i: int, index: Index = ()) -> np.ndarray:
+        z, b1 = self.others
+        return np.asarray(evaluation_point.of(super().row(i, index), z.row(i, index), b1.row(i)))
 
 
 def row_of(x: StoredArray | np.ndarray, i: int, index: Index = ()) -> np.ndarray:

@@ -25,8 +25,8 @@ DIVERGED = "diverged.txt"  # It tells a sweep that the run's job need not be sub
 FIRST_HOST = "first_host.txt"  # Without a shared disk, the other hosts note who has the run.
 
 # These fields may change when a run resumes, because they change what it learns only by rounding.
-# The exceptions are `accumulate`, `node_microbatches` and `restore_rule`.
-_FIXED_WHEN_FINISHED = ("eval_examples", "recalibrate_batches", "accumulate")
+# The exceptions are `accumulate`, `learned_state`, `node_microbatches` and `restore_rule`.
+_FIXED_WHEN_FINISHED = ("eval_examples", "recalibrate_batches", "accumulate", "learned_state")
 _RECORDED = (
     *_FIXED_WHEN_FINISHED,
     *("log_every", "eval_every", "checkpoint_every", "keep_every", "outer.checkpoint_minutes"),

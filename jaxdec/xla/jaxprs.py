@@ -125,7 +125,8 @@ def size_of(values: Sequence[Any]) -> int:
 
 def bytes_of(values: Sequence[Any]) -> int:
     """Returns the total size of jaxpr variables in bytes."""
-    return sum(v.aval.size * v.aval.dtype.itemsize for v in values)
+    # Flax's dtype for FP8 scales wraps float32, and does not tell its size.
+    return sum(v.aval.size * getattr(v.aval.dtype, "itemsize", 4) for v in values)
 
 
 def work_of(equation: core.JaxprEqn, flops_a_byte: float = 0) -> float:

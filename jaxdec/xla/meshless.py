@@ -1,12 +1,30 @@
-"""Hides the device mesh from code that was written for one device, while JAX traces it."""
+"""Hides the device mesh from code that was written for one device, or that has its own mesh."""
 
+import functools
 from collections.abc import Callable
-from typing import Any
+from typing import Any, ParamSpec, TypeVar
 
 import jax
 from jax.extend import core
 
+from jaxdec.xla import internals
 from jaxdec.xla.jaxpr_edit import evaluate
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+
+def entry_point(f: Callable[_P, _T]) -> Callable[_P, _T]:
+    """Makes a function run without the mesh that its caller may have set by `jax.set_mesh`."""
+
+    @functools.wraps(f)
+    def without_mesh(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+        if jax.sharding.get_abstract_mesh().empty or internals.is_tracing():
+            return f(*args, **kwargs)
+        with jax.set_mesh(None):
+            return f(*args, **kwargs)
+
+    return without_mesh
 
 
 def call(

@@ -94,6 +94,20 @@ def test_a_stored_copy_of_a_recipe_imports_today_s_modules():
 
 
 @pytest.mark.slow
+def test_a_linen_run_with_dropout_is_told_and_keeps_its_state_local(enter):
+    enter("linen_0_10")
+    program = runpy.run_path("programs.py")
+    assert jaxdec.load("run", program["Model"]()).summary["steps"] == 2
+    with (
+        pytest.warns(UserWarning, match="before each Linen stream had its own key"),
+        pytest.warns(UserWarning, match="draws random numbers in evaluation"),
+    ):
+        result = program["fit"]("run")
+    centers = [result.node(i).variables["state"]["center"][0, 0] for i in range(2)]
+    assert centers == [1.4765625, 2.1328125]  # As version 0.10.0 ended.
+
+
+@pytest.mark.slow
 def test_a_run_whose_graph_ignored_failing_links_is_told_and_goes_on_with_them(enter, capsys):
     final = enter("links_0_10")
     result = runpy.run_path("programs.py")["fit"]("run")

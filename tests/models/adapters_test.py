@@ -15,7 +15,7 @@ from flax import nnx
 import jaxdec
 from jaxdec.errors import ConfigError
 from jaxdec.models import Stateful, take_apart
-from jaxdec.run.tasks.objective import objective
+from jaxdec.run.tasks.tracing import objective
 
 X = np.float32([[4, 4], [6, 6]])
 
@@ -183,29 +183,40 @@ def test_state_that_does_not_fit_is_an_error(model, returned, message):
 
 def test_an_equinox_state_is_never_dropped_silently():
     pair = eqx.nn.make_with_state(eqx.nn.BatchNorm)(2, "batch", mode="ema")
-    build = functools.partial(objective, pair, lambda pair, x: pair[0].weight.sum(), X)
     with pytest.raises(ConfigError, match="never be updated"):
-        build(trainable=lambda path, x: eqx.is_inexact_array(x))
-    with pytest.warns(UserWarning, match="State stays constant"):
-        assert not build(trainable=lambda path, x: path[0] == "0").pure.statistics
+        objective(pair, lambda pair, x: pair[0].weight.sum(), X, trainable=nnx.PathContains("0"))
 
 
-def test_equinox_trains_in_the_given_mode_and_is_evaluated_in_inference_mode():
-    model = [eqx.nn.Dropout(), eqx.nn.Dropout(inference=True), X]
-    pure = take_apart(model)
-    assert pure.call(lambda m: [x.inference for x in m[:2]], *pure[:3], None, True)[0] == [0, 1]
-    result = pure.bind(*pure[:3])
-    assert result[0].inference
-    with pytest.warns(UserWarning, match=r"inference_mode\(model, False\)"):
-        objective(result, lambda model, x: x.mean(), X)
+@pytest.mark.parametrize(
+    ("given", "trainable", "expected"),
+    [
+        ((False, True), None, [False, True]),
+        ((True, True), None, [False, False]),
+        ((True, True), lambda path, _: path[0] == "1", [True, False]),
+    ],
+    ids=["singled out", "an earlier result", "frozen"],
+)
+def test_which_equinox_layers_stay_in_inference_mode(given, trainable, expected):
+    pure = take_apart([(eqx.nn.Dropout(inference=flag), X) for flag in given], trainable)
+    assert pure.call(lambda m: [x.inference for x, _ in m], *pure[:3], None, True)[0] == expected
+    assert all(x.inference for x, _ in pure.bind(*pure[:3]))
 
 
-@pytest.mark.parametrize("number", [0.5, np.float32(0.5)])
-def test_a_float_among_parameters_stays_constant_with_a_warning(number):
-    with pytest.warns(UserWarning, match=r"bias=0.5.*jnp.asarray"):
-        pure = objective({"w": X, "bias": number}, lambda model, x: x.mean(), X).pure
-    assert list(pure.params) == ["w"]
-    assert pure.bind(*pure[:3])["bias"] == 0.5
+@pytest.mark.parametrize(
+    ("part", "message"),
+    [
+        (0.5, r"part=0.5.*jnp.asarray"),
+        (np.float32(0.5), r"part=0.5.*jnp.asarray"),
+        (nn.Dense(2).bind({"params": {"kernel": X}}), "bound Linen module at part"),
+    ],
+    ids=["float", "numpy", "linen"],
+)
+def test_weights_that_would_stay_constant_must_be_left_out(part, message):
+    build = functools.partial(objective, {"w": X, "part": part}, lambda model, x: x.mean(), X)
+    with pytest.raises(ConfigError, match=message):
+        build()
+    pure = build(trainable={"w": True, "part": False}).pure
+    assert pure.bind(*pure[:3])["part"] is part
 
 
 @pytest.mark.slow
@@ -252,9 +263,3 @@ def test_a_result_can_be_pickled(make, call):
     np.testing.assert_array_equal(call(copy.model, X), expected)
     np.testing.assert_array_equal(call(copy.node(1), X), expected)
     assert copy.history == result.history
-
-
-def test_a_bound_linen_module_in_a_container_is_not_frozen_silently():
-    body = nn.Dense(2, use_bias=False).bind({"params": {"kernel": X}})
-    with pytest.warns(UserWarning, match="bound Linen module at body, whose weights stay constant"):
-        objective({"body": body, "head": X}, lambda m, x: (m["body"](x) @ m["head"]).sum(), X)

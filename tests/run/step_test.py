@@ -10,7 +10,7 @@ from flax import nnx
 import jaxdec
 from jaxdec.models.gpt import Gpt
 from jaxdec.run.gradient import make_gradient
-from jaxdec.run.tasks.objective import objective
+from jaxdec.run.tasks.tracing import objective
 
 
 @pytest.mark.slow

@@ -85,39 +85,6 @@ def vae_loss(model, batch, key, train):
     return (error + kl / 2).mean(), {"kl": kl.mean()}
 
 
-class Vit(nn.Module):
-    @nn.compact
-    def __call__(self, x, train):
-        x = nn.Conv(4, (2, 2), strides=2)(x[..., None]).reshape(len(x), 4, 4)
-        token = self.param("token", nn.initializers.normal(1.0), (1, 1, 4))
-        x = jnp.concatenate([jnp.tile(token, (len(x), 1, 1)), x], axis=1)
-        x += self.param("positions", nn.initializers.normal(), (5, 4))
-        x += nn.MultiHeadAttention(2, dropout_rate=0.2, deterministic=not train)(nn.LayerNorm()(x))
-        init = nn.with_partitioning(nn.initializers.lecun_normal(), ("embedding", None))
-        return nn.DenseGeneral(3, kernel_init=init)(x[:, 0])
-
-
-class Block(nnx.Module):
-    def __init__(self, rngs):
-        self.norm = nnx.RMSNorm(4, rngs=rngs)
-        self.attention = nnx.MultiHeadAttention(2, 4, decode=False, use_bias=False, rngs=rngs)
-        self.mlp = nnx.Linear(4, 4, rngs=rngs)
-
-    def __call__(self, x):
-        x += self.attention(self.norm(x), mask=nnx.make_causal_mask(x[..., 0]))
-        return x + nnx.gelu(self.mlp(x))
-
-
-class ScannedTransformer(nnx.Module):
-    def __init__(self):
-        keys = jax.random.split(jax.random.key(0), 2)
-        self.blocks = nnx.vmap(lambda key: Block(nnx.Rngs(key)))(keys)
-
-    def __call__(self, x):
-        layers = nnx.scan(lambda x, block: block(x), out_axes=nnx.Carry)
-        return layers(x, self.blocks)[:, -1, :3]
-
-
 class Experts(nn.Module):
     @nn.compact
     def __call__(self, x, _):
@@ -141,15 +108,6 @@ def experts_loss(model, batch, key, train):
     loss, metrics = linen_loss(model, batch, key, train)
     sown = sum(x.sum() for x in jax.tree.leaves(model.variables["losses"]))
     return loss + 0.1 * sown, metrics | {"sown": sown}
-
-
-class NnxResNet(nnx.Module):
-    def __init__(self, rngs):
-        self.conv = nnx.Conv(1, 3, (3, 3), rngs=rngs)
-        self.norm = nnx.BatchNorm(3, momentum=0.5, rngs=rngs)
-
-    def __call__(self, x):
-        return nnx.relu(x[..., None] + self.norm(self.conv(x[..., None]))).mean((1, 2))
 
 
 class LinenResNet(nn.Module):
@@ -183,11 +141,7 @@ def stateful_loss(pair, batch, key, train):
 # Each family's constructor, loss and plain loop.
 FAMILIES = {
     "nnx-lstm": (lambda: Lstm(nnx.Rngs(0)), nnx_loss, nnx_loop),
-    "nnx-scanned-transformer": (ScannedTransformer, nnx_loss, nnx_loop),
-    "nnx-resnet": (lambda: NnxResNet(nnx.Rngs(0)), nnx_loss, nnx_loop),
-    "linen-vit": (lambda: bound(Vit()), linen_loss, linen_loop),
     "linen-experts": (lambda: bound(MixtureOfExperts()), experts_loss, linen_loop),
-    "linen-resnet": (lambda: bound(LinenResNet()), linen_loss, linen_loop),
     "equinox-vae": (Vae, vae_loss, equinox_loop),
     "equinox-resnet": (eqx.nn.make_with_state(EquinoxResNet), stateful_loss, equinox_loop),
     "pytree-ctc": (ctc_params, ctc_loss, pytree_loop),

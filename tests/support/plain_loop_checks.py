@@ -115,8 +115,50 @@ def check_over_mpi(folder):
     delayed = {"local_steps": 2, "delay": 1, "outer": NOISY, "engine": "host"}
     assert noise(optax.sgd(1.0), nodes=2, **delayed)[0].var() == pytest.approx(1 / 2, rel=0.12)
     check_asynchronous_noise(workdir=folder)
+    for name in ("awc_dmsgd", "allreduce"):
+        check_shared_state([np.full((2, 2), 0.5)] * 4, optimizer=name, engine="host", **named)
+    for workdir in (None, folder.with_name("schedule_free")):
+        check_schedule_free(engine="host", workdir=workdir)
     # Asynchronous processes may apply more gradients than the steps call for.
     for engine, name, atol in (("host", "awc_dmsgd", 1e-6), ("async", "dmsgd", 1)):
         result = fit(masked(), masked_loss, name, test=X, engine=engine, **named)
         jax.tree.map(functools.partial(close, atol=atol), result.model, masked_loop())
         assert 0 <= result.summary["consensus_distance"] < 0.5
+
+
+def remembering(pair, x):
+    """Reads a state that it computes from its batch."""
+    value = (pair.model * pair.state["memory"]).sum()
+    return value, {}, {"memory": pair.state["memory"] / 2 + x.mean(0)}
+
+
+def check_shared_state(matrices, **fields):
+    """Compares each node's state with NumPy, given the mixing matrix of each of the four steps."""
+    nodes = len(matrices[0])
+    model = jaxdec.Stateful(np.ones(2, "f"), {"memory": np.zeros(2, "f")})
+    train = jaxdec.each_node(lambda node: X + node**2)
+    fields = {"optimizer": DECAYED, "learned_state": "shared", "nodes": nodes} | fields
+    result = fit(model, remembering, train=train, **fields)
+    expected = np.zeros((nodes, 2))
+    for matrix in matrices:
+        expected = matrix @ (expected / 2 + [X.mean(0) + i**2 for i in range(nodes)])
+    close([result.node(i).state["memory"] for i in range(nodes)], expected)
+    return result
+
+
+def check_schedule_free(**fields):
+    """Nodes with the same data follow the plain loop. Returns the result and that loop's model."""
+
+    def loss(params, x):
+        return ((x @ params["w"] - 1) ** 2).mean()
+
+    tx, start = optax.contrib.schedule_free_sgd(0.01), {"w": np.ones((2, 2), "f")}
+    params, state = start, tx.init(start)
+    for _ in range(4):
+        updates, state = tx.update(jax.grad(loss)(params, X), state, params)
+        params = optax.apply_updates(params, updates)
+    expected = optax.contrib.schedule_free_eval_params(state, params)
+    result = fit(start, loss, tx, test=X, **fields)
+    close([result.model["w"], result.node(1)["w"]], [expected["w"]] * 2)
+    close(result.summary["eval/loss"], loss(expected, X))
+    return result, expected["w"]

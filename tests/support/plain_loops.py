@@ -41,7 +41,7 @@ def linen_loop(bound, loss, tx, batches, test):
 
     def forward(params, stats, batch, key, train):
         variables = {"params": params, "batch_stats": stats}
-        (value, metrics), updated = apply(variables, batch, key, train, rngs=key)
+        (value, metrics), updated = apply(variables, batch, key, train)
         return value, ({"loss": value, **metrics}, updated["batch_stats"])
 
     @jax.jit

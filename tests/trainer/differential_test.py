@@ -1,4 +1,4 @@
-"""`fit` computes what a plain single-device loop computes, and the same on a mesh."""
+"""`fit` matches a plain loop, also on a mesh, for models that drawn_models_test.py lacks."""
 
 import functools
 
@@ -61,7 +61,7 @@ def assert_matches_loop(result, model, history, scores):
         close(result.summary[f"eval/{name}"], score)
 
 
-@pytest.mark.weekly("nnx-lstm", "linen-vit", "linen-experts", "equinox-vae", "nnx-resnet")
+@pytest.mark.weekly("nnx-lstm", "linen-experts", "equinox-vae")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_one_node_matches_the_plain_loop(family):
     make, loss, loop = FAMILIES[family]
@@ -77,12 +77,10 @@ def simulated(family):
 
 
 @pytest.mark.weekly(
-    "nnx-[ls]*-{}",
-    "linen-[ve]*",
+    "nnx-lstm-{}",
+    "linen-*",
     "equinox-vae-*",
     "pytree-ctc-{}",
-    "linen-resnet-{}",
-    "equinox-resnet-{}",
     "pytree-ctc-{'data': 2, 'model': 2}",
     "equinox-resnet*",
 )

@@ -20,7 +20,7 @@ from jaxdec.run import step
 from jaxdec.run.build import build
 from jaxdec.run.precision import needs_loss_scale, with_loss_scale
 from jaxdec.run.tasks import chunked, loss_scale
-from jaxdec.run.tasks.objective import objective
+from jaxdec.run.tasks.tracing import objective
 from jaxdec.tools.export import export
 from jaxdec.xla import flops
 

@@ -14,7 +14,7 @@ import jaxdec
 from jaxdec.algorithms import decentralize, dsgd
 from jaxdec.algorithms.data_parallel import data_parallel
 from jaxdec.errors import ConfigError
-from jaxdec.run.tasks.objective import objective
+from jaxdec.run.tasks.tracing import objective
 from tests.support import runs
 from tests.support.host_jobs import start
 from tests.support.plain_loop_checks import (

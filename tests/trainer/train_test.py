@@ -34,7 +34,7 @@ from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.step import make_node_step
 from jaxdec.run.tasks.classification import token_scores
-from jaxdec.run.tasks.objective import objective
+from jaxdec.run.tasks.tracing import objective
 from jaxdec.run.train_step import TrainStep
 from jaxdec.trainer.trainer import train_and_evaluate
 from jaxdec.workdir import stored

@@ -10,7 +10,7 @@ import pytest
 from flax import nnx
 
 import jaxdec
-from jaxdec.run.tasks.objective import objective
+from jaxdec.run.tasks.tracing import objective
 from jaxdec.xla.jaxpr_split import split
 from jaxdec.xla.jaxprs import has_convolution, work_of
 

@@ -47,11 +47,11 @@ def _host_memory() -> int:
 
 def from_memory(evaluator: Evaluator, world: World, state: TrainState) -> tuple[Model, Model]:
     """Returns the stacked models of all nodes, and their mean. All processes must call this."""
-    leaves, structure = jax.tree.flatten((state.params, state.statistics))
+    leaves, structure = jax.tree.flatten(own := state.evaluated())
     gathered = dict(world.all_gather((world.rank, leaves)))
     rows = [gathered.get(i, gathered[world.members[0]]) for i in range(world.size)]
     stacked = jax.tree.unflatten(structure, jax.tree.map(lambda *xs: np.concatenate(xs), *rows))
-    return stacked, jax.device_get(evaluator.create().mean_model(state.params, state.statistics))
+    return stacked, jax.device_get(evaluator.create().mean_model(*own))
 
 
 def from_workdir(

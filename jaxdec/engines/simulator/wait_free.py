@@ -142,7 +142,7 @@ def _on_worker(program: Program, worker: jax.Array, *given: Any) -> PyTree:
 
 def _calls_of(program: Program, state: PyTree) -> list[Call]:
     """Traces the method, and returns its calls. Only the shapes of their arrays may be used."""
-    if "value_fn" in program.algorithm.extra_args:
+    if program.algorithm.evaluates_loss:
         refuse("an optimizer that needs value_fn", "pass another")
     if program.objective.spans_nodes:
         refuse("axis_name='node' in the model or loss", "use axis_name=None")

@@ -82,6 +82,7 @@ def check(run: Run, folder: storage.Path, store: _Disks, *, finished: bool) -> N
             now["data"] |= described
             changes += changed
         now.update(_describe_model(run.program, of_shards), keeps_assignments=True)
+        now["names_streams"] = True
         now["own_tests"] = own_tests
         if run.settings.graphs is not None:
             now["graphs"] = run.settings.graphs.digest()
@@ -398,6 +399,8 @@ def _probe_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
                 f"the {name} differs from that of the workdir, possibly only because this JAX "
                 "version or setting draws other random numbers; the saved run is used"
             )
+        elif found.change and (reason := before["probes"][name].get("corrected")):
+            warn(f"the {name} differs from that of the workdir, possibly only because {reason}")
         elif found.change:
             changes.append(f"{name} ({found.change})")
     return changes

@@ -100,6 +100,6 @@ def metrics_until(
 
 def model_arrays(saved: stored.StoredState) -> tuple[dict[str, Any], dict[str, Any]]:
     """Returns a checkpoint's parameters and batch statistics as nested dicts of lazy arrays."""
-    nested = unflatten_dict(ocp.tree.to_flat_dict(saved.tree))
-    statistics = nested.get("statistics", {})
+    nested = unflatten_dict(ocp.tree.to_flat_dict(saved.model))
+    statistics = nested.get("statistics") or {}
     return nested["params"], {k: x for k, x in statistics.items() if k != scale_state.KEY}

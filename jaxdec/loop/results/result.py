@@ -25,6 +25,7 @@ from jaxdec.models.stored_weights import read_to_host
 from jaxdec.topology.labels import positions
 from jaxdec.workdir import array_names
 from jaxdec.workdir.best import Best
+from jaxdec.xla import meshless
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -152,6 +153,7 @@ class Result:
             )
         return self._optimizer_states(i)
 
+    @meshless.entry_point
     def export(
         self,
         path: storage.PathLike,
@@ -200,6 +202,7 @@ class Result:
             raise ConfigError(f"no node has {label=}; use one of {reprlib.repr(self.labels)}")
         return found % self._count
 
+    @meshless.entry_point
     def _bound(self, arrays: tuple[PyTree, PyTree]) -> Any:
         return self._bind(*shard_locally(arrays, self._shards), self._placed_frozen)
 

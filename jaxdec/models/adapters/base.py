@@ -1,22 +1,24 @@
 """The interface that all framework adapters implement."""
 
 import abc
+import dataclasses
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from flax import nnx
+from flax.linen.fp8_ops import OVERWRITE_WITH_GRADIENT
 
 from jaxdec._arrays import is_key as is_key
 from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 
-# Calls a model as a training step does, and returns the explicit state that the loss returned, or
-# None. Adapters only trace it.
+# Calls a model as a training step does. Adapters only trace it.
 Use = Callable[[Any], Any]
+Path = tuple[Any, ...]
 
 
 class Arrays(NamedTuple):
@@ -27,13 +29,22 @@ class Arrays(NamedTuple):
     frozen: PyTree  # constant, and shared by all nodes
 
 
+@dataclasses.dataclass(frozen=True, eq=False, kw_only=True)
 class Adapter(abc.ABC):
     """The structure of a model without its arrays, from which the model can be rebuilt.
 
     An adapter can be pickled if the model can.
 
     Each framework's module has a function `split` that returns an adapter and its `Arrays`.
+
+    Attributes:
+      key_types: The PRNG implementation of each typed random key in the state, by name. `call` and
+        `bind` take those keys as integer arrays, which can be averaged, sent and saved.
+      batch_norms: The names of the state of the framework's BatchNorm layers.
     """
+
+    key_types: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    batch_norms: frozenset[str] = frozenset()
 
     @abc.abstractmethod
     def merge(self, arrays: Arrays, key: jax.Array | None = None, train: bool = False) -> Any:
@@ -93,12 +104,58 @@ class Adapter(abc.ABC):
         train: bool,
     ) -> tuple[Any, PyTree]:
         """Rebuilds the model from its arrays, and returns `f(model)` and the model's new state."""
-        model = self.merge(Arrays(params, statistics, frozen), key, train)
-        return f(model), self.statistics_after(model, statistics)
+        arrays = Arrays(params, self._with_typed_keys(statistics), frozen)
+        result, model = self._apply(f, arrays, key, train)
+        return result, with_key_data(self.statistics_after(model, statistics))
 
     def bind(self, params: PyTree, statistics: PyTree, frozen: PyTree) -> Any:
         """Rebuilds the model from its arrays, in evaluation mode."""
-        return self.merge(Arrays(params, statistics, frozen))
+        return self.merge(Arrays(params, self._with_typed_keys(statistics), frozen))
+
+    def _apply(
+        self, f: Callable[[Any], Any], arrays: Arrays, key: jax.Array | None, train: bool
+    ) -> tuple[Any, Any]:
+        """Returns `f(model)`, and the model."""
+        model = self.merge(arrays, key, train)
+        return f(model), model
+
+    def _with_typed_keys(self, statistics: PyTree) -> PyTree:
+        if not self.key_types:
+            return statistics
+        named = by_name(statistics)
+        keys = {k: jax.random.wrap_key_data(named[k], impl=x) for k, x in self.key_types.items()}
+        return replaced(statistics, keys)
+
+
+def with_key_data(tree: PyTree) -> PyTree:
+    """Replaces the typed random keys in a tree by their integers."""
+    return jax.tree.map(lambda x: jax.random.key_data(x) if is_key(x) else x, tree)
+
+
+def is_overwritten(name: str) -> bool:
+    """Returns whether Flax replaces the array of this name by its gradient, as for FP8 scales."""
+    return OVERWRITE_WITH_GRADIENT in name.split(".")
+
+
+def frozen_layers(trained: Collection[Path], frozen: Collection[Path]) -> Callable[[Path], bool]:
+    """Returns whether the layer at a path is frozen, given the paths of all parameters.
+
+    A layer without parameters follows the module around it.
+
+    >>> is_frozen = frozen_layers(trained=[("head", "w")], frozen=[("body", "w")])
+    >>> is_frozen(("body", "dropout")), is_frozen(("dropout",))
+    (True, False)
+    """
+    with_trained, with_frozen = (
+        {path[:i] for path in paths for i in range(len(path))} for paths in (trained, frozen)
+    )
+
+    def is_frozen(path: Path) -> bool:
+        while path and path not in with_trained and path not in with_frozen:
+            path = path[:-1]
+        return path not in with_trained
+
+    return is_frozen
 
 
 def trace_on_one_node(f: Callable[..., Any], *args: Any) -> Any:
@@ -129,6 +186,22 @@ def by_name(tree: PyTree, is_leaf: Callable[[Any], bool] | None = None) -> dict[
             name += "_"
         leaves[name] = leaf
     return leaves
+
+
+def picked(tree: PyTree, names: Collection[str]) -> dict[str, Any]:
+    """Returns the leaves of a tree that have one of the `names` in `by_name`."""
+    return {name: x for name, x in by_name(tree).items() if name in names} if names else {}
+
+
+def replaced(tree: PyTree, leaves: Mapping[str, Any]) -> PyTree:
+    """Returns a tree with other values for some leaves, which are named as in `by_name`.
+
+    >>> replaced({"a": [1, 2]}, {"a.1": 3})
+    {'a': [1, 3]}
+    """
+    if not leaves:
+        return tree
+    return jax.tree.unflatten(jax.tree.structure(tree), (by_name(tree) | {**leaves}).values())
 
 
 def as_filter(trainable: Any) -> Any:

@@ -4,14 +4,14 @@ jaxdec does not depend on Equinox. This module looks for Equinox in `sys.modules
 with an Equinox model has already imported the package.
 """
 
+import contextlib
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import jax
 
-from jaxdec.errors import warn
-from jaxdec.models.adapters.base import PyTree, name_of
+from jaxdec.models.adapters.base import PyTree, by_name, frozen_layers, name_of
 
 
 def is_state(x: Any) -> bool:
@@ -45,15 +45,32 @@ def inference_flags(leaves: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def warn_if_in_inference_mode(leaves: Mapping[str, Any]) -> None:
-    """Warns if all layers of an Equinox model that is about to be trained are in inference mode.
+def training_flags(
+    leaves: Mapping[str, Any], trained: Collection[str], frozen: Collection[str]
+) -> dict[str, bool]:
+    """Returns the `inference` fields to change for training, given the names of the parameters.
 
-    A model returned by an earlier training run is in that mode. `leaves` maps the path of each leaf
-    of the model to its value.
+    If all layers are in inference mode, as in the result of an earlier run, those that are not
+    frozen are switched to training mode. Any other model is trained in the modes that it has.
     """
     flags = inference_flags(leaves)
-    if flags and all(leaves[name] for name in flags):
-        warn(
-            f"model has {flags[0]}=True and is trained in inference mode; for dropout and batch "
-            "statistics, pass equinox.nn.inference_mode(model, False)"
-        )
+    if not all(leaves[name] for name in flags):
+        return {}
+    is_frozen = frozen_layers(*([tuple(x.split(".")) for x in each] for each in (trained, frozen)))
+    return {name: False for name in flags if not is_frozen(tuple(name.split(".")[:-1]))}
+
+
+def batch_norms(tree: PyTree) -> frozenset[str]:
+    """Returns the names of the arrays that BatchNorm layers keep in the model's states."""
+    if "equinox" not in sys.modules:
+        return frozenset()
+
+    def is_norm(x: Any) -> bool:
+        return isinstance(x, sys.modules["equinox"].nn.BatchNorm)
+
+    owned: set[int] = set()
+    for state in filter(is_state, jax.tree.leaves(tree, is_state)):
+        for norm in filter(is_norm, jax.tree.leaves(tree, is_norm)):
+            with contextlib.suppress(KeyError):  # The layer belongs to another state.
+                owned.update(map(id, jax.tree.leaves(state.substate(norm))))
+    return frozenset(name for name, x in by_name(tree).items() if id(x) in owned)

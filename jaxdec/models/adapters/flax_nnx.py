@@ -1,6 +1,7 @@
 """The adapter for Flax NNX modules."""
 
 import dataclasses
+import inspect
 import itertools
 from collections.abc import Collection, Iterator
 from typing import Any
@@ -12,17 +13,17 @@ from flax import nnx
 from jaxdec.models.adapters.base import (
     Adapter,
     Arrays,
+    Path,
     PyTree,
     Use,
     by_name,
+    frozen_layers,
     is_key,
     selects,
     trace_on_one_node,
 )
 
-Path = tuple[Any, ...]
-
-# The attributes that `Module.eval` sets to True.
+# The attributes that `Module.eval` sets to True, and the arguments of `set_view` for the same.
 _MODE_FLAGS = ("deterministic", "use_running_average")
 # Variables that are not trained even if a filter by path covers them.
 _NEVER_TRAINED = (nnx.BatchStat, nnx.Cache, nnx.Intermediate, nnx.RngState)
@@ -52,10 +53,13 @@ class NnxAdapter(Adapter):
     def merge(self, arrays: Arrays, key: jax.Array | None = None, train: bool = False) -> Any:
         streams = self.streams if key is None else _seeded(self.streams, key)
         model = nnx.merge(self.graph, *arrays, streams, self.sown, copy=True)
+        modules = dict(nnx.iter_modules(model))
+        for path, module in modules.items():
+            if hasattr(module, "set_view"):
+                _set_view(module, {x: not train or (path, x) in self.pinned for x in _MODE_FLAGS})
         for root in [model] if isinstance(model, nnx.Module) else model.values():
             if isinstance(root, nnx.Module):
                 (root.train if train else root.eval)()
-        modules = dict(nnx.iter_modules(model))
         for path, flag in self.pinned:
             setattr(modules[path], flag, True)
         return model
@@ -124,7 +128,16 @@ def split(
     emptied = nnx.map_state(lambda _, variable: variable.replace(()), sown)
     untrained = nnx.merge_state(frozen, nnx.filter_state(statistics, nnx.Param))
     pinned = _pinned(model, nnx.to_flat_state(params).paths, nnx.to_flat_state(untrained).paths)
-    return NnxAdapter(graph, streams, emptied, frozenset(pinned)), arrays
+    layers = {path for path, x in nnx.iter_modules(model) if isinstance(x, nnx.BatchNorm)}
+    norms = frozenset(by_name(nnx.filter_state(statistics, lambda path, _: path[:-1] in layers)))
+    return NnxAdapter(graph, streams, emptied, frozenset(pinned), batch_norms=norms), arrays
+
+
+def _set_view(module: Any, flags: dict[str, bool]) -> None:
+    """Passes a layer the flags that it takes, as `nnx.view` does, but without a copy."""
+    taken = inspect.signature(module.set_view).parameters
+    takes_all = any(each.kind is each.VAR_KEYWORD for each in taken.values())
+    module.set_view(**{name: x for name, x in flags.items() if takes_all or name in taken})
 
 
 def _variables(model: Any) -> dict[Path, Any]:
@@ -173,15 +186,7 @@ def _pinned(
     `trained` and `frozen` hold parameter paths. Each layer is yielded as its path and the name of
     its mode flag, such as "deterministic".
     """
-    with_trained, with_frozen = (
-        {path[:i] for path in paths for i in range(len(path))} for paths in (trained, frozen)
-    )
-
-    def is_frozen(path: Path) -> bool:
-        while path and path not in with_trained and path not in with_frozen:
-            path = path[:-1]  # a layer without parameters follows the module around it
-        return path not in with_trained
-
+    is_frozen = frozen_layers(trained, frozen)
     modules = dict(nnx.iter_modules(model))
     for flag in _MODE_FLAGS:
         training = {type(each) for each in modules.values() if getattr(each, flag, None) is False}

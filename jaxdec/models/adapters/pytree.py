@@ -9,19 +9,18 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdec.errors import ConfigError, warn
+from jaxdec.errors import ConfigError
 from jaxdec.models.adapters import equinox
 from jaxdec.models.adapters.base import (
     Adapter,
     Arrays,
     PyTree,
-    Use,
     by_name,
     is_array,
-    is_key,
+    is_overwritten,
     name_of,
     selects,
-    trace_on_one_node,
+    with_key_data,
 )
 
 
@@ -58,22 +57,17 @@ class PytreeAdapter(Adapter):
       constants: All leaves in tree order, keyed by path, with None in place of arrays.
       inference_flags: The paths of Equinox's `inference` flags. Evaluation sets the flags to True.
       state_path: The path of the state that the loss updates and returns, or None if there is none.
-      key_types: The PRNG implementation of each random key in the state, by path. The keys are
-        stored as integer arrays, and the implementation is needed to rebuild them.
     """
 
     structure: Any
     constants: dict[str, Any]
     inference_flags: list[str]
     state_path: tuple[Any, ...] | None
-    key_types: dict[str, Any]
 
     def merge(self, arrays: Arrays, key: jax.Array | None = None, train: bool = False) -> Any:
         leaves = self.constants | arrays.frozen | arrays.statistics | arrays.params
         if not train:
             leaves |= dict.fromkeys(self.inference_flags, True)
-        for name, impl in self.key_types.items():
-            leaves[name] = jax.random.wrap_key_data(leaves[name], impl=impl)
         return self.structure.unflatten([leaves[name] for name in self.constants])
 
     def statistics_after(self, model: Any, before: PyTree) -> PyTree:
@@ -82,12 +76,13 @@ class PytreeAdapter(Adapter):
     def with_returned_state(self, state: PyTree, before: PyTree) -> PyTree:
         if self.state_path is None:
             return super().with_returned_state(state, before)
-        if state is None and before:
+        overwritten = {name: x for name, x in before.items() if is_overwritten(name)}
+        if state is None and before.keys() - overwritten:
             raise ConfigError(
                 "model has explicit state, which the loss does not return, so it would never be "
                 "updated; end the loss with: return loss, metrics, new_state"
             )
-        after = jax.tree.map(_stored, _state_leaves(self.state_path, state))
+        after = with_key_data(_state_leaves(self.state_path, state)) | overwritten
         old, new = ({name: x.shape for name, x in each.items()} for each in (before, after))
         for name in sorted(old.keys() | new.keys()):
             if old.get(name) != new.get(name):
@@ -111,17 +106,15 @@ class PytreeAdapter(Adapter):
         vars(self).update(state, structure=jax.tree.structure(state["structure"]))
 
 
-def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[PytreeAdapter, Arrays]:
+def split(tree: PyTree, trainable: Any, *, checks: bool) -> tuple[PytreeAdapter, Arrays]:
     """Splits a pytree model into its static structure and its arrays.
 
     Leaves that are not arrays stay constant. The filter `trainable` selects the parameters to
-    train.
-
-    `use(model)` runs the training loss. It is called only to find out whether the loss returns a
-    new model state. With `use=None`, that check and the warnings about the model are skipped.
+    train. With `checks`, a model is refused if it has a part that would silently stay as it is.
     """
     leaves, fields = by_name(tree), equinox.fields(tree)
-    state_path, state = _find_state(tree, trainable, use)
+    state_path, state = _find_state(tree, checks)
+    state |= {name: x for name, x in leaves.items() if is_array(x) and is_overwritten(name)}
     params, frozen, constants = {}, {}, dict.fromkeys(leaves)
     for name, x in leaves.items():
         if name in state:
@@ -134,54 +127,35 @@ def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[PytreeAdapter,
             params[name] = x
         else:
             frozen[name] = x
-    # A model of scalars only is rejected later, so it needs no warning.
-    if use is not None and not all(map(np.isscalar, leaves.values())):
-        _warn_of_constants(
-            {name: x for name, x in constants.items() if name not in fields}, trainable
-        )
-        if trainable is None:
-            equinox.warn_if_in_inference_mode(fields)
-    key_types = {name: jax.random.key_impl(x) for name, x in state.items() if is_key(x)}
+    if checks and not all(map(np.isscalar, leaves.values())):  # That has an error of its own.
+        _check_constants(constants, fields, trainable)
     adapter = PytreeAdapter(
-        jax.tree.structure(tree), constants, equinox.inference_flags(fields), state_path, key_types
+        jax.tree.structure(tree),
+        constants | equinox.training_flags(fields, params, frozen),
+        equinox.inference_flags(fields),
+        state_path,
+        batch_norms=equinox.batch_norms(tree),
     )
-    return adapter, Arrays(params, jax.tree.map(_stored, state), frozen)
+    return adapter, Arrays(params, state, frozen)
 
 
 def _is_selected(trainable: Any, name: str, x: Any) -> bool:
     return selects(trainable, tuple(name.split(".")), x)
 
 
-def _find_state(
-    tree: PyTree, trainable: Any, use: Use | None
-) -> tuple[tuple[Any, ...] | None, dict[str, Any]]:
+def _find_state(tree: PyTree, checks: bool) -> tuple[tuple[Any, ...] | None, dict[str, Any]]:
     """Finds the part of a model that is state: a `Stateful.state` or an `equinox.nn.State`.
 
-    Returns the state's path in `tree` and its leaves by name, or (None, {}) if there is no state to
-    update.
-
-    An Equinox state is treated as constant if the filter `trainable` selects none of its leaves and
-    the loss returns no new state. To check the second condition, this function traces `use(tree)`,
-    which runs the training loss.
+    Returns the state's path in `tree` and its leaves by name, or (None, {}) if there is none.
     """
     if isinstance(tree, Stateful):
         path: Any = (jax.tree_util.GetAttrKey("state"),)
         return path, _state_leaves(path, tree.state)
     nodes = jax.tree.leaves_with_path(tree, equinox.is_state)
     states = {path: _state_leaves(path, node) for path, node in nodes if equinox.is_state(node)}
-    if not states:
-        return None, {}
-    leaves = {name: x for state in states.values() for name, x in state.items()}
-    is_excluded = leaves and not any(_is_selected(trainable, *item) for item in leaves.items())
-    if is_excluded and use is not None and not _returns_state(tree, use):
-        warn(
-            "the model's equinox.nn.State stays constant, because the loss does not return it; to "
-            "update it, end the loss with: return loss, metrics, new_state"
-        )
-        return None, {}
     if len(states) == 1:
         return states.popitem()
-    if use is None:
+    if not (states and checks):
         return None, {}
     raise ConfigError(
         f"model has {len(states)} Equinox states, but the loss can return only one; pass "
@@ -189,28 +163,27 @@ def _find_state(
     )
 
 
-def _returns_state(tree: PyTree, use: Use) -> bool:
-    copy = jax.tree.map(lambda x: x, tree)  # Equinox invalidates a state when it is updated
-    return trace_on_one_node(lambda: use(copy)) is not None
-
-
 def _state_leaves(root: tuple[Any, ...], state: PyTree) -> dict[str, jax.Array]:
     return {name_of(root + path): jnp.asarray(x) for path, x in jax.tree.leaves_with_path(state)}
 
 
-def _stored(x: jax.Array) -> jax.Array:
-    return jax.random.key_data(x) if is_key(x) else x
+def _check_constants(constants: dict[str, Any], fields: dict[str, Any], trainable: Any) -> None:
+    """Refuses weights that are not arrays, unless `trainable` leaves them out.
 
-
-def _warn_of_constants(constants: dict[str, Any], trainable: Any) -> None:
+    Numbers among the `fields` of Equinox modules are settings.
+    """
     for name, x in constants.items():
-        if isinstance(x, float | np.floating) and _is_selected(trainable, name, np.asarray(x)):
-            warn(
-                f"model has {name}={x}, which is a number and not an array, so it stays constant; "
-                f"to train it, use jnp.asarray({x})"
+        is_number = isinstance(x, float | np.floating) and name not in fields
+        if is_number and _is_selected(trainable, name, np.asarray(x)):
+            raise ConfigError(
+                f"model has {name}={x}, which is a number and not an array; use jnp.asarray({x}) "
+                "to train it, or leave it out with trainable= to keep it constant"
             )
-        elif isinstance(x, nn.Module) and x.scope is not None:
-            warn(
-                f"model has a bound Linen module at {name}, whose weights stay constant inside a "
-                "container; to train them, put its variables there and call apply in the loss"
-            )
+        if isinstance(x, nn.Module) and x.scope is not None:
+            weights = by_name({name: x.variables.get("params")})
+            if any(_is_selected(trainable, *item) for item in weights.items()):
+                raise ConfigError(
+                    f"model has a bound Linen module at {name}, which cannot be trained inside a "
+                    "container; put its variables there and call apply in the loss, or leave it "
+                    "out with trainable= to keep it constant"
+                )

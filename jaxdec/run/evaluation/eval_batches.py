@@ -6,7 +6,7 @@ from jax.extend import core
 from jaxdec._typing import PyTree
 from jaxdec.config.defaults import MAX_EVAL_BATCH
 from jaxdec.run.tasks.objective import Objective
-from jaxdec.xla.jaxprs import jaxprs_of
+from jaxdec.xla.jaxprs import bytes_of, jaxprs_of
 
 # A test batch exceeds the training microbatch only while its activations stay below this size.
 SMALL_BYTES = 2**28
@@ -37,8 +37,7 @@ def _intermediate_bytes(jaxpr: core.Jaxpr) -> int:
     """Returns the total size of all intermediate arrays, as if none were fused or freed."""
     total = 0
     for equation in jaxpr.eqns:
-        arrays = (v.aval for v in equation.outvars if isinstance(v.aval, jax.core.ShapedArray))
-        total += sum(x.size * x.dtype.itemsize for x in arrays)
+        total += bytes_of([v for v in equation.outvars if isinstance(v.aval, jax.core.ShapedArray)])
         total += sum(map(_intermediate_bytes, jaxprs_of(equation)))
     return total
 

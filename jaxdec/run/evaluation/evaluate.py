@@ -15,7 +15,7 @@ from jaxdec._typing import PyTree
 from jaxdec.algorithms import blocks
 from jaxdec.data.indexed import InOrder
 from jaxdec.distributed.placement import REPLICATED, Placement
-from jaxdec.models.adapters.base import by_name
+from jaxdec.models.adapters.base import by_name, is_overwritten, picked, replaced
 from jaxdec.run.evaluation import own_tests, shared_tests
 from jaxdec.run.evaluation.eval_batches import row_count
 from jaxdec.run.evaluation.recalibration import recompute, rounds
@@ -87,8 +87,8 @@ class Evaluation:
         def recalibrated(params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree) -> Any:
             key = jax.random.key(0)
             after = objective(params, statistics, frozen, batch, key, train=True)[2]
-            kept = {k: x for k, x in by_name(statistics).items() if k in objective.assigned_state}
-            return jax.tree.unflatten(jax.tree.structure(after), (by_name(after) | kept).values())
+            kept = objective.assigned_state | objective.learned | objective.advanced_keys
+            return replaced(after, picked(statistics, kept))
 
         replicated = placement.replicated
         lift = functools.partial(placement.lift, donate_argnums=(), out_shardings=replicated)
@@ -338,10 +338,12 @@ def named(test_set: str, metrics: Mapping[str, np.ndarray]) -> dict[str, np.ndar
 
 
 def mean_of_nodes(params: PyTree, statistics: PyTree, weights: jax.Array | None) -> PyTree:
-    """Returns the weighted means of stacked parameters and statistics."""
+    """Returns the weighted means of stacked parameters and statistics, and FP8's maxima."""
     if weights is not None:
         params = jax.vmap(blocks.scale)(weights / weights.mean(), params)
-    return stacking.mean((params, statistics))
+    maxima = {name: x.max(0) for name, x in by_name(statistics).items() if is_overwritten(name)}
+    params, statistics = stacking.mean((params, statistics))
+    return params, replaced(statistics, maxima)
 
 
 def _mean_in_shares(placement: Placement, specs: PyTree, params: PyTree, *others: Any) -> PyTree:

@@ -21,15 +21,23 @@ from jaxdec.config import factories
 from jaxdec.config.settings import Settings
 from jaxdec.gossip import Gossip
 from jaxdec.gossip.gossip import PUSH_SCOPE
-from jaxdec.run.optimizer import chosen_rounds, infinite_entries, optimizer_noise, phases
+from jaxdec.models.adapters.base import by_name, picked, replaced
+from jaxdec.run.optimizer import (
+    chosen_rounds,
+    infinite_entries,
+    optimizer_noise,
+    phases,
+    shared_state,
+)
 from jaxdec.run.optimizer.chosen_rounds import Call, Calls
 from jaxdec.run.optimizer.optimizer_layout import Layout
 from jaxdec.run.optimizer.phases import Pattern
+from jaxdec.run.optimizer.shared_state import Exchange
 from jaxdec.run.optimizer.traffic import Traffic
 from jaxdec.run.step import shared_key
 from jaxdec.run.tasks import assignments
 from jaxdec.run.tasks.assignments import ASSIGNED
-from jaxdec.run.tasks.objective import WEIGHT, Objective
+from jaxdec.run.tasks.objective import MODEL_STATE, WEIGHT, Objective
 from jaxdec.topology import isolated
 from jaxdec.workdir.state import NODE, axis_sizes
 from jaxdec.xla.jaxprs import ancestors, axes_within, free_inputs, is_collective, walk
@@ -43,6 +51,7 @@ class Traced(NamedTuple):
     init: core.Jaxpr
     update: core.ClosedJaxpr  # (step, gradient, parameters, state) → (updates, state)
     state: PyTree  # Its shapes and dtypes.
+    new_state: PyTree  # The same after the update.
 
     @property
     def waits_for_gradient(self) -> bool:
@@ -74,6 +83,7 @@ class _Traits(NamedTuple):
     init_uses_axis: bool  # Whether `init` reads the node's index, or communicates.
     pushes: bool  # Whether it gossips on a graph that is only column-stochastic.
     has_control_flow: bool
+    new_dtypes: dict[str, Any]  # Those of the state's arrays whose dtype it changes, by name.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -94,7 +104,11 @@ class Algorithm:
       assigned: The names of the trained parameters to which the loss assigns.
       has_infinite: Whether the parameters have infinite entries.
       all_reduces: Whether all nodes apply the same update, so that their models stay identical.
-        It is only determined for runs in which the loss assigns or the optimizer draws noise.
+        It is only determined for runs in which that matters to `adapted`.
+      exchange: The model's state that the nodes share, or None. `update` then takes `MODEL_STATE`,
+        and returns the updates together with the exchanged arrays.
+      state_dtypes: The dtypes that updates give arrays of the optimizer's state, by name, if its
+        `init` gives them others. They have these from the start.
       takes_step: Whether the optimizer gets the step that `extra_args` lists.
       outer_takes_step: The same for the outer optimizer.
       found: The pattern of a user's method, or None if it follows from the settings.
@@ -109,6 +123,8 @@ class Algorithm:
     assigned: frozenset[str] = frozenset()
     has_infinite: bool = False
     all_reduces: bool = False
+    exchange: Exchange | None = None
+    state_dtypes: dict[str, Any] = dataclasses.field(default_factory=dict)
     takes_step: bool = False
     outer_takes_step: bool = False
     found: Pattern | None = None
@@ -127,11 +143,22 @@ class Algorithm:
         if not self.has_method:
             gossip = dataclasses.replace(gossip, equal_phases=True)
         tx = self._transform(gossip, schedule)
+        if self.state_dtypes:
+            tx = _with_dtypes(tx, self.state_dtypes)
         if self.has_infinite:
             tx = infinite_entries.hidden_from(tx)
         if self.assigned:
             tx = assignments.applied_before(tx, gossip.axes if self.all_reduces else ())
+        if self.exchange is not None:
+            tx = shared_state.beside(tx, MODEL_STATE, functools.partial(self._exchanged, gossip))
         return tx
+
+    def _exchanged(self, gossip: Gossip, state: Any, /, *, phase: Any, **extra: Any) -> Any:
+        assert self.exchange is not None
+        if self.all_reduces:
+            return self.exchange.all_reduced(state, gossip.axes)
+        step = extra[STEP] if self._traces_phase else phase
+        return self.exchange.gossiped(state, gossip, self.sync, phase, step)
 
     def check_stability(self, gossip: Gossip) -> None:
         """Creates a user's optimizer with the checks that built-in parts make in a plain loop.
@@ -219,7 +246,21 @@ class Algorithm:
 
         It omits the outer optimizer, which combines the nodes every `config.local_steps` steps.
         """
-        return dataclasses.replace(self, sync=None, own_outer=None, assigned=frozenset())
+        prefix = "" if self.sync is None else "inner."
+        return dataclasses.replace(
+            self,
+            sync=None,
+            own_outer=None,
+            assigned=frozenset(),
+            exchange=None,
+            extra_args=tuple(name for name in self.extra_args if name != MODEL_STATE),
+            state_dtypes={name.removeprefix(prefix): x for name, x in self.state_dtypes.items()},
+        )
+
+    @property
+    def evaluates_loss(self) -> bool:
+        """Whether the update takes the loss as a function of the parameters."""
+        return any(name in self.extra_args for name in keywords.FUNCTIONS)
 
     @property
     def custom_outer(self) -> "Algorithm | None":
@@ -248,13 +289,14 @@ class Algorithm:
         offered = {
             "value": value_fn(params) if "value" in self.extra_args else None,
             "grad": params,
-            "value_fn": value_fn,
+            **dict.fromkeys(keywords.FUNCTIONS, value_fn),
             STEP: jnp.int32(step) if STEP in self.extra_args else None,
             WEIGHT: jnp.ones(()),
             NODE: 0,
             ASSIGNED: assignments.no_changes(params, self.assigned) if self.assigned else None,
         }
-        return {name: offered[name] for name in self.extra_args}
+        state = {} if self.exchange is None else {MODEL_STATE: self.exchange.zeros()}
+        return {name: offered.get(name) for name in self.extra_args} | state
 
     def trace(self, gossip: Gossip, params: PyTree, phase: int) -> core.Jaxpr:
         """Returns the jaxpr of one node's optimizer update. `phase` selects the mixing matrix."""
@@ -288,8 +330,9 @@ class Algorithm:
         mesh = jax.sharding.AbstractMesh((gossip.between.n,), (gossip.axis_name,), manual)
         with jax.sharding.use_abstract_mesh(mesh):
             init, state = jax.make_jaxpr(tx.init, axis_env=sizes, return_shape=True)(params)
-            closed = jax.make_jaxpr(update, axis_env=sizes)(np.int32(0), params, params, state)
-        return Traced(init.jaxpr, closed, state)
+            trace = jax.make_jaxpr(update, axis_env=sizes, return_shape=True)
+            closed, (_, new_state) = trace(np.int32(0), params, params, state)
+        return Traced(init.jaxpr, closed, state, new_state)
 
     def traits(self, gossip: Gossip, params: PyTree, phase: int) -> _Traits:
         """Describes the traced update. Tracing is slow for many arrays, so it is done only once."""
@@ -324,19 +367,28 @@ class Algorithm:
         return result
 
     def adapted(self, objective: Objective, gossip: Gossip, draws: bool = False) -> "Algorithm":
-        """Adapts it to assignments in the loss, infinite parameters and optimizer noise.
+        """Adapts it to assignments in the loss, shared state, infinite parameters and noise.
 
         `draws` says whether its update draws random numbers.
         """
-        is_noisy, all_reduces = draws and self.own is not None, False
-        if not (is_noisy or objective.assigned or objective.has_infinite):
+        is_noisy, all_reduces, exchange = draws and self.own is not None, False, self.exchange
+        depends = is_noisy or objective.assigned or objective.overwritten or exchange is not None
+        if not (depends or objective.has_infinite):
             return self  # A copy would trace its update again.
-        if (is_noisy or objective.assigned) and self.sync is None:
+        if depends and self.sync is None:
             all_reduces = averages_gradients(self, gossip, objective.pure.params)
-        added = {NODE: is_noisy and not all_reduces, ASSIGNED: objective.assigned}
+        if all_reduces and objective.overwritten:
+            maxima = objective.state_shapes(objective.overwritten)
+            exchange = Exchange(exchange.averaged if exchange else {}, maxima)
+        added = {
+            NODE: is_noisy and not all_reduces,
+            ASSIGNED: objective.assigned,
+            MODEL_STATE: exchange is not None,
+        }
         return dataclasses.replace(
             self,
             extra_args=(*self.extra_args, *filter(added.get, added)),
+            exchange=exchange,
             assigned=objective.assigned,
             has_infinite=objective.has_infinite,
             all_reduces=all_reduces,
@@ -345,7 +397,7 @@ class Algorithm:
     def may_search(self, gossip: Gossip, params: PyTree) -> bool:
         """Returns whether the update takes `value_fn` and has loops or branches, as L-BFGS does."""
         traits = (self.traits(gossip, params, each) for each in set(self.pattern.phases))
-        return "value_fn" in self.extra_args and any(each.has_control_flow for each in traits)
+        return self.evaluates_loss and any(each.has_control_flow for each in traits)
 
     def bytes_sent(self, gossip: Gossip, params: PyTree, phase: int) -> float:
         """Returns the bytes that a node sends in one training step, averaged over nodes.
@@ -389,7 +441,7 @@ class Algorithm:
         if self.sync is not None and self.sync.finished(phase) is None:
             return []
         named = self.settings.algorithm
-        if self.own is not None or self.sync is not None or named.is_method:
+        if self.own or self.sync or named.is_method or self.exchange:
             return self.traits(gossip, params, phase).traffic.by_call(steps)
         compression = {field: named.options.get(field) for field in ("compressor", "keep")}
         size = algorithms.bytes_sent(named.name, gossip, params, phase, **compression)
@@ -403,7 +455,8 @@ def _cache_key(gossip: Gossip, params: PyTree, phase: int) -> Any:
 def _describe(algorithm: Algorithm, gossip: Gossip, params: PyTree, phase: int) -> _Traits:
     calls = Calls(algorithm.settings)
     traced = algorithm.traced(gossip, params, phase, calls=calls)
-    update = traced.update.jaxpr
+    update, before = traced.update.jaxpr, by_name(traced.state)
+    after = picked(traced.new_state, before)
     return _Traits(
         gossip,
         Traffic(traced.update, calls, gossip.axis_name, gossip.between.n),
@@ -413,7 +466,21 @@ def _describe(algorithm: Algorithm, gossip: Gossip, params: PyTree, phase: int) 
         any(map(axes_within, traced.init.eqns)),
         any(PUSH_SCOPE in str(each.source_info.name_stack) for each in walk(update.eqns)),
         any(each.primitive.name in ("cond", "while") for each in walk(update.eqns)),
+        {name: x.dtype for name, x in after.items() if x.dtype != before[name].dtype},
     )
+
+
+def _with_dtypes(
+    tx: optax.GradientTransformationExtraArgs, dtypes: dict[str, Any]
+) -> optax.GradientTransformationExtraArgs:
+    """Returns a transform whose first state has the given dtypes for the named arrays."""
+
+    def init(params: PyTree) -> PyTree:
+        state = tx.init(params)
+        cast = {name: jnp.asarray(x, dtypes[name]) for name, x in picked(state, dtypes).items()}
+        return replaced(state, cast)
+
+    return optax.GradientTransformationExtraArgs(init, tx.update)
 
 
 def _with_step(
@@ -443,6 +510,8 @@ def averages_gradients(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> 
     name = algorithm.settings.algorithm.name
     if name != factories.OWN:
         return name in factories.ALL_REDUCING
+    if algorithm.exchange is not None:
+        algorithm = algorithm.inner
     if "ppermute" in algorithm.traits(gossip, params, 0).collectives:
         return False
     return bool(algorithm.traits(Gossip(isolated(gossip.topology.n)), params, 0).collectives)

@@ -56,13 +56,13 @@ def find(given: Algorithm, objective: Objective, gossip: Gossip, batch_shapes: i
     ]
     usual = len(combinations) // len(weighted) - 1  # The usual layout, and every keyword.
     algorithm, draws = _first_that_works(candidates, usual, gossip, params, batch_shapes)
-    if "value_fn" in algorithm.extra_args:
+    if algorithm.evaluates_loss:
         what = "an optimizer that needs value_fn to evaluate the loss again"
         engine_table.require(settings.engine, Feature.LINE_SEARCH, what, "pass another")
     algorithm.check_stability(gossip)
     if settings.algorithm.is_method:
         _check_method(algorithm, gossip, params)
-    algorithm = algorithm.adapted(objective, gossip, draws)
+    algorithm = _with_settled_dtypes(algorithm, gossip, params).adapted(objective, gossip, draws)
     _check_default_step(algorithm, gossip)
     _warn_of_estimates(algorithm, gossip, params)
     return algorithm
@@ -88,8 +88,25 @@ def _first_that_works(
     raise ConfigError(
         f"optimizer cannot update this model: {textwrap.shorten(str(errors[usual]), 250)} "
         "(check that optax masks and labels have the structure of the parameters, and that "
-        "update() requires no keywords other than step, value, grad and value_fn)"
+        "update() requires no keywords other than step, value, grad, value_fn and obj_fn)"
     ) from errors[usual]
+
+
+def _with_settled_dtypes(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> Algorithm:
+    """Returns `algorithm` with a state that begins with the dtypes that updates give it."""
+    sync = algorithm.sync
+    phases = [0] if sync is None else [x + sync.delay for x in sync.offsets[::-1]]
+    tried = [algorithm.state_dtypes]
+    for phase in phases:
+        while changed := algorithm.traits(gossip, params, phase).new_dtypes:
+            if (wanted := algorithm.state_dtypes | changed) in tried:
+                raise ConfigError(
+                    f"optimizer changes the dtype of its state {min(changed)} in every step; keep "
+                    "one dtype"
+                )
+            tried.append(wanted)
+            algorithm = dataclasses.replace(algorithm, state_dtypes=wanted)
+    return algorithm
 
 
 def _structures(

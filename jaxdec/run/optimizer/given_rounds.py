@@ -16,6 +16,7 @@ import optax
 from jaxdec.config.settings import Settings
 from jaxdec.gossip import Gossip
 from jaxdec.gossip.given import Given, Graph
+from jaxdec.models.adapters.base import picked, replaced
 from jaxdec.run.optimizer import clocks
 from jaxdec.run.optimizer.chosen_rounds import Call
 from jaxdec.run.optimizer.phases import LEAST_STEPS, Pattern
@@ -231,6 +232,7 @@ class GivenRounds:
         make: Callable[[optax.GradientTransformationExtraArgs], NodeStep],
         algorithm: Callable[[Gossip], optax.GradientTransformationExtraArgs],
         gossip: Gossip,
+        shared: Collection[str] = (),
     ) -> NodeStep:
         """Returns a node's step that takes a `Round` after its other positional arguments.
 
@@ -261,7 +263,8 @@ class GivenRounds:
             kept = clocks.unless_absent(mass > 0, new, state, self._counters)
             if self._is_fedavg and self._round(phase) is not None:  # All take the server's model.
                 opt_state = kept.opt_state._replace(fragments=new.opt_state.fragments)
-                kept = dataclasses.replace(kept, params=new.params, opt_state=opt_state)
+                statistics = replaced(kept.statistics, picked(new.statistics, shared))
+                kept = TrainState(kept.step, new.params, statistics, opt_state)
             return kept, metrics
 
         return step

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdec._typing import PyTree
+from jaxdec.algorithms import keywords
 from jaxdec.gossip import wire
 
 zeroed = wire.without_infinities
@@ -23,8 +24,7 @@ def hidden_from(tx: optax.GradientTransformationExtraArgs) -> optax.GradientTran
         def restored(tree: PyTree) -> PyTree:
             return jax.tree.map(lambda x, y: jnp.where(jnp.isinf(x), x, y), params, tree)
 
-        if value_fn := extra.get("value_fn"):
-            extra["value_fn"] = lambda tree: value_fn(restored(tree))
+        extra = keywords.with_functions(extra, lambda f: lambda tree: f(restored(tree)))
         return tx.update(updates, state, zeroed(params), **extra)
 
     return optax.GradientTransformationExtraArgs(lambda params: tx.init(zeroed(params)), update)

@@ -13,6 +13,7 @@ import jax
 import optax
 
 from jaxdec._typing import PyTree
+from jaxdec.algorithms import keywords
 from jaxdec.models.adapters.base import Arrays, by_name, name_of
 from jaxdec.models.pure import Pure
 
@@ -83,8 +84,7 @@ class Layout:
             state = self.show_state(state, like)
             if "grad" in extra:
                 extra["grad"] = self.show(extra["grad"])
-            if value_fn := extra.get("value_fn"):
-                extra["value_fn"] = lambda params: value_fn(self.store(params))
+            extra = keywords.with_functions(extra, lambda f: lambda tree: f(self.store(tree)))
             updates, state = tx.update(self.show(updates), state, params, **extra)
             return self.store(updates), dict(zip(names, jax.tree.leaves(state), strict=True))
 

@@ -15,14 +15,12 @@ import jax.numpy as jnp
 import optax
 from jax.extend import core
 
+from jaxdec._arrays import key_mask
 from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.models.adapters.base import is_key
 from jaxdec.xla.jaxprs import walk
-
-# Spreads node indices over all bits, so that no node gets a neighbouring seed such as `key=1`.
-_SPREAD = 0x9E3779B9
 
 
 def independent(
@@ -46,7 +44,7 @@ def independent(
         )
 
     def update(updates: PyTree, state: Any, params: PyTree, *, node: Any, **extra: Any) -> Any:
-        mask = jnp.asarray(node).astype(jnp.uint32) * jnp.uint32(_SPREAD)
+        mask = key_mask(node)
         updates, state = tx.update(updates, toggled(state, mask, not only_optax), params, **extra)
         return updates, toggled(state, mask, not only_optax)
 

@@ -15,7 +15,7 @@ from jax.custom_derivatives import SymbolicZero
 from jax.extend import core
 
 from jaxdec._typing import PyTree
-from jaxdec.models.adapters.base import by_name
+from jaxdec.models.adapters.base import by_name, picked, replaced
 from jaxdec.xla.jaxprs import jaxprs_of
 
 # The entry of a gradient's metrics, and the keyword of `update`, with the changes by name.
@@ -33,13 +33,12 @@ class Assigning(NamedTuple):
 
 def no_changes(params: PyTree, names: Collection[str]) -> Changes:
     """Returns zeros for the named parameters."""
-    return {name: jnp.zeros_like(x) for name, x in by_name(params).items() if name in names}
+    return jax.tree.map(jnp.zeros_like, picked(params, names))
 
 
 def changed(params: PyTree, changes: Changes) -> PyTree:
     """Adds `changes` to the parameters that they name."""
-    leaves = [x + changes[name] if name in changes else x for name, x in by_name(params).items()]
-    return jax.tree.unflatten(jax.tree.structure(params), leaves)
+    return replaced(params, {k: x + changes[k] for k, x in picked(params, changes).items()})
 
 
 def accumulated(change: jax.Array, old: jax.Array, new: jax.Array) -> jax.Array:
@@ -75,7 +74,8 @@ def sources(jaxpr: core.Jaxpr) -> list[Any]:
         return same.get(x, x) if isinstance(x, core.Var) else None
 
     for equation in jaxpr.eqns:
-        if equation.primitive.name == "transpose":  # `nnx.scan` moves the scanned axis, and back.
+        # `nnx.scan` moves the scanned axis and back, and keys are stored as integers.
+        if equation.primitive.name in ("transpose", "random_wrap", "random_unwrap"):
             same[equation.outvars[0]] = source(equation.invars[0])
         bodies = [x for x in jaxprs_of(equation) if len(x.outvars) == len(equation.outvars)]
         passed = []

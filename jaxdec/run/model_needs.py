@@ -1,0 +1,74 @@
+"""Matches what tracing has found out about a model with the run's settings, or refuses the two."""
+
+import dataclasses
+
+import jax.numpy as jnp
+
+from jaxdec.algorithms import outer
+from jaxdec.config import factories
+from jaxdec.config.settings import Settings
+from jaxdec.distributed import engine_table
+from jaxdec.distributed.engine_table import Feature
+from jaxdec.errors import ConfigError
+from jaxdec.models.adapters.base import by_name
+from jaxdec.run.optimizer.shared_state import Exchange
+from jaxdec.run.tasks.objective import Objective
+
+
+def matched(settings: Settings, objective: Objective) -> tuple[Settings, Objective]:
+    """Returns the settings for this model, and the objective for this algorithm."""
+    params = by_name(objective.pure.params)
+    if names := [
+        name for name, x in params.items() if jnp.issubdtype(x.dtype, jnp.complexfloating)
+    ]:
+        _check_complex(settings, names[0].removesuffix(".value"))
+        # As in any optax loop, a user's optimizer conjugates the gradient itself.
+        is_own = settings.algorithm.name in (factories.DECENTRALIZED, factories.ALLREDUCED)
+        is_builtin = not (is_own or settings.algorithm.is_method)
+        objective = dataclasses.replace(objective, conjugates=is_builtin)
+    has_maxima = objective.overwritten and settings.algorithm.name in factories.ALL_REDUCING
+    whole = bool(objective.assigned or has_maxima or exchange(settings, objective))
+    return settings.for_model(
+        needs_whole_step=whole, has_infinite=objective.has_infinite
+    ), objective
+
+
+def exchange(settings: Settings, objective: Objective) -> Exchange | None:
+    """Returns the learned state that the nodes share, or None if they share none."""
+    if settings.config.learned_state != "shared" or not objective.learned:
+        return None
+    what, remedy = "config.learned_state='shared'", "set it to 'local'"
+    engine_table.require(settings.engine, Feature.SHARED_STATE, what, remedy)
+    clock = settings.config.clock
+    if clock.enabled and clock.method not in ("allreduce", "dpsgd"):
+        raise ConfigError(
+            f"{what} is not supported by config.clock.method={clock.method!r}; {remedy}, or use "
+            "'dpsgd' or 'allreduce'"
+        )
+    shapes = objective.state_shapes(objective.learned)
+    for name, x in shapes.items():
+        if not jnp.issubdtype(x.dtype, jnp.inexact):
+            raise ConfigError(
+                f"{what} averages {name.removesuffix('.value')}, which has the dtype {x.dtype}; "
+                f"make that a float, or {remedy}"
+            )
+    return Exchange(shapes, {})
+
+
+def _check_complex(settings: Settings, name: str) -> None:
+    """Refuses the ways of sending parameters that hold only real numbers."""
+    what, remedy = f"the complex parameter {name}", "store its two parts as real arrays"
+    engine_table.require(settings.engine, Feature.COMPLEX, what, remedy)
+    row = outer.TABLE.get(settings.outer.name) if settings.sync else None
+    for field, value in (
+        ("wire_dtype", settings.wire_dtype),
+        ("wire_compression", settings.wire_compression),
+        ("gossip_momentum", settings.gossip_momentum),
+        ("algorithm.compressor", settings.algorithm.options.get("compressor")),
+        ("algorithm.delayed", settings.config.algorithm.get("delayed")),
+        ("outer.name", row and row.compresses and settings.outer.name),
+    ):
+        if value:
+            raise ConfigError(
+                f"config.{field}={value!r} cannot send {what}; leave it out, or {remedy}"
+            )
