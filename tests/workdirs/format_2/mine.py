@@ -10,6 +10,7 @@ def get_config():
     config.nodes = 2
     config.batch_size = 16
     config.model.hidden = (4,)
+    config.algorithm.name = "accumulated_adamw"  # The default when these runs began.
     config.algorithm.learning_rate = 0.01
     config.log_every = 4
     config.eval_every = 10
