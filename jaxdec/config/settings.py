@@ -18,7 +18,6 @@ from jaxdec.config.completion import completed, frozen
 from jaxdec.data import ranges
 from jaxdec.data.sources import UserData
 from jaxdec.distributed import engine_table
-from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, momentum
 from jaxdec.topology import Topology, blocks, changing, functions
 from jaxdec.xla import passes
@@ -226,18 +225,8 @@ class Settings:
     skip_batches: ranges.Ranges = ()
     # Whether the loss assigns to trained parameters, or the nodes exchange some of the state.
     needs_whole_step: bool = False
+    shared_state: frozenset[str] = frozenset()  # The names of the state that the nodes average.
     has_infinite: bool = False  # Whether the trained parameters begin with infinite entries.
-
-    def for_model(self, *, needs_whole_step: bool, has_infinite: bool) -> "Settings":
-        """Returns the settings with the two attributes that depend on the model and its loss."""
-        if needs_whole_step and self.wire_compression:
-            raise ConfigError(
-                "config.wire_compression=True sends only parameters, and before the loss runs, but "
-                "the loss assigns to them or the nodes share state; set it to False"
-            )
-        return dataclasses.replace(
-            self, needs_whole_step=needs_whole_step, has_infinite=has_infinite
-        )
 
     @property
     def traits(self) -> engine_table.Engine:

@@ -95,7 +95,7 @@ TABLE = {
     "async": Engine(
         Connection.MPI,
         is_synchronous=False,
-        features=frozenset({Feature.OWN_STARTS, Feature.COMPLEX}),
+        features=frozenset({Feature.OWN_STARTS, Feature.SHARED_STATE, Feature.COMPLEX}),
     ),
     "peers": Engine(
         Connection.HUB,

@@ -111,7 +111,7 @@ def take_apart(
     elif container.modules_in(model):
         adapter, parts = container.split(model, chosen, use, state)
     else:
-        adapter, parts = pytree.split(model, chosen, checks=use is not None)
+        adapter, parts = pytree.split(model, chosen, use)
     _check(parts.params, type(model).__name__, trainable)
     dtypes = adapter.compute_dtypes(parts)
     keys = {k: jax.random.key_impl(x) for k, x in by_name(parts.statistics).items() if is_key(x)}

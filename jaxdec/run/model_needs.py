@@ -26,33 +26,52 @@ def matched(settings: Settings, objective: Objective) -> tuple[Settings, Objecti
         is_own = settings.algorithm.name in (factories.DECENTRALIZED, factories.ALLREDUCED)
         is_builtin = not (is_own or settings.algorithm.is_method)
         objective = dataclasses.replace(objective, conjugates=is_builtin)
+    shared = objective.learned if settings.config.learned_state == "shared" else frozenset[str]()
+    if shared:
+        _check_shared(settings, objective)
     has_maxima = objective.overwritten and settings.algorithm.name in factories.ALL_REDUCING
-    whole = bool(objective.assigned or has_maxima or exchange(settings, objective))
-    return settings.for_model(
-        needs_whole_step=whole, has_infinite=objective.has_infinite
-    ), objective
+    needs_whole_step = bool(objective.assigned or shared or has_maxima)
+    if needs_whole_step and settings.wire_compression:
+        raise ConfigError(
+            "config.wire_compression=True sends only parameters, and before the loss runs, but the "
+            "loss assigns to trained parameters or the nodes share state; set it to False"
+        )
+    settings = dataclasses.replace(
+        settings,
+        needs_whole_step=needs_whole_step,
+        shared_state=shared,
+        has_infinite=objective.has_infinite,
+    )
+    return settings, objective
 
 
 def exchange(settings: Settings, objective: Objective) -> Exchange | None:
-    """Returns the learned state that the nodes share, or None if they share none."""
-    if settings.config.learned_state != "shared" or not objective.learned:
+    """Returns the state that a step exchanges. Asynchronous workers do so between their steps."""
+    if not (settings.shared_state and settings.traits.is_synchronous):
         return None
+    return Exchange(objective.state_shapes(settings.shared_state), {})
+
+
+def _check_shared(settings: Settings, objective: Objective) -> None:
     what, remedy = "config.learned_state='shared'", "set it to 'local'"
     engine_table.require(settings.engine, Feature.SHARED_STATE, what, remedy)
     clock = settings.config.clock
-    if clock.enabled and clock.method not in ("allreduce", "dpsgd"):
+    if clock.enabled and clock.method in ("parameter_server", "wait_free"):
         raise ConfigError(
             f"{what} is not supported by config.clock.method={clock.method!r}; {remedy}, or use "
-            "'dpsgd' or 'allreduce'"
+            "another method"
         )
-    shapes = objective.state_shapes(objective.learned)
-    for name, x in shapes.items():
+    if settings.wire_dtype is not None and not settings.traits.is_synchronous:
+        raise ConfigError(
+            f"config.wire_dtype={settings.wire_dtype!r} would round the state that asynchronous "
+            f"workers send with {what}; set it to None"
+        )
+    for name, x in objective.state_shapes(objective.learned).items():
         if not jnp.issubdtype(x.dtype, jnp.inexact):
             raise ConfigError(
                 f"{what} averages {name.removesuffix('.value')}, which has the dtype {x.dtype}; "
                 f"make that a float, or {remedy}"
             )
-    return Exchange(shapes, {})
 
 
 def _check_complex(settings: Settings, name: str) -> None:

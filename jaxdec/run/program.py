@@ -232,8 +232,7 @@ class Program:
         if given is None:
             step = make(self.tx)
         else:
-            shared = self.algorithm.exchange.averaged if self.algorithm.exchange else ()
-            step = given.node_step(make, self.algorithm, self.gossip, shared)
+            step = given.node_step(make, self.algorithm, self.gossip)
         step = communication.streams_of(self.settings, platform).apply(step)
         sends_shares = self.settings.lift == "mesh" and self.settings.mesh.data > 1
         has_stages = hierarchical or self.gossip.parts > 1 or sends_shares or has_two_hops

@@ -99,7 +99,7 @@ def test_a_linen_run_with_dropout_is_told_and_keeps_its_state_local(enter):
     program = runpy.run_path("programs.py")
     assert jaxdec.load("run", program["Model"]()).summary["steps"] == 2
     with (
-        pytest.warns(UserWarning, match="before each Linen stream had its own key"),
+        pytest.warns(UserWarning, match="before jaxdec corrected dropout"),
         pytest.warns(UserWarning, match="draws random numbers in evaluation"),
     ):
         result = program["fit"]("run")

@@ -183,8 +183,9 @@ def test_state_that_does_not_fit_is_an_error(model, returned, message):
 
 def test_an_equinox_state_is_never_dropped_silently():
     pair = eqx.nn.make_with_state(eqx.nn.BatchNorm)(2, "batch", mode="ema")
-    with pytest.raises(ConfigError, match="never be updated"):
-        objective(pair, lambda pair, x: pair[0].weight.sum(), X, trainable=nnx.PathContains("0"))
+    for trainable in (None, lambda path, x: path[0] == "0"):
+        with pytest.raises(ConfigError, match="never be updated"):
+            fit(pair, lambda pair, x: pair[0].weight.sum(), trainable=trainable)
 
 
 @pytest.mark.parametrize(
@@ -212,11 +213,10 @@ def test_which_equinox_layers_stay_in_inference_mode(given, trainable, expected)
     ids=["float", "numpy", "linen"],
 )
 def test_weights_that_would_stay_constant_must_be_left_out(part, message):
-    build = functools.partial(objective, {"w": X, "part": part}, lambda model, x: x.mean(), X)
+    run = functools.partial(fit, {"w": X, "part": part}, lambda model, x: x.mean())
     with pytest.raises(ConfigError, match=message):
-        build()
-    pure = build(trainable={"w": True, "part": False}).pure
-    assert pure.bind(*pure[:3])["part"] is part
+        run()
+    assert run(trainable={"w": True, "part": False}).model["part"] is part
 
 
 @pytest.mark.slow

@@ -3,12 +3,14 @@
 import functools
 import itertools
 
+import flax.linen as nn
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
 from flax import nnx
+from flax.linen.fp8_ops import OVERWRITE_WITH_GRADIENT
 
 import jaxdec
 
@@ -117,8 +119,11 @@ def check_over_mpi(folder):
     check_asynchronous_noise(workdir=folder)
     for name in ("awc_dmsgd", "allreduce"):
         check_shared_state([np.full((2, 2), 0.5)] * 4, optimizer=name, engine="host", **named)
-    for workdir in (None, folder.with_name("schedule_free")):
-        check_schedule_free(engine="host", workdir=workdir)
+    check_asynchronous_state()
+    for check in (check_schedule_free, check_fp8_maxima):
+        for workdir in (None, folder.with_name(check.__name__)):
+            check(engine="host", workdir=workdir)
+    check_fp8_maxima(engine="host", algorithm="allreduce")
     # Asynchronous processes may apply more gradients than the steps call for.
     for engine, name, atol in (("host", "awc_dmsgd", 1e-6), ("async", "dmsgd", 1)):
         result = fit(masked(), masked_loss, name, test=X, engine=engine, **named)
@@ -144,6 +149,47 @@ def check_shared_state(matrices, **fields):
         expected = matrix @ (expected / 2 + [X.mean(0) + i**2 for i in range(nodes)])
     close([result.node(i).state["memory"] for i in range(nodes)], expected)
     return result
+
+
+def check_asynchronous_state(**fields):
+    """The workers add their gradients to a parameter and to a state, which so stay equal."""
+
+    def loss(pair, x):
+        value = -pair.model * x[0, 0] + 0 * pair.state.sum()
+        return value, {}, pair.state + x[0, 0]
+
+    model = jaxdec.Stateful(np.zeros((), "f"), np.zeros(1, "f"))
+    train = jaxdec.each_node(lambda node: np.full((4, 1), 1 + 9 * node, "f"))
+    fields |= dict(engine="async", learned_state="shared", train=train, steps=200)
+    result = fit(model, loss, optax.sgd(1.0), **fields)
+    assert result.summary["exchanges"] > 0
+    for node in map(result.node, range(2)):
+        close(node.state, [node.model], rtol=1e-4)
+
+
+FP8 = functools.partial(nn.Fp8DirectDotGeneralOp, amax_history_length=2)
+
+
+class Twice(nn.Module):
+    @nn.compact
+    def __call__(self, x):
+        dense = nn.Dense(1, dot_general_cls=FP8)
+        return dense(x) + dense(2 * x)
+
+
+def largest_input(variables):
+    [layer] = variables[OVERWRITE_WITH_GRADIENT]["Dense_0"].values()
+    return layer["input_amax_history"].max()
+
+
+def check_fp8_maxima(**fields):
+    """Node 1 has the larger inputs, whose maximum this returns."""
+    train, first = jaxdec.each_node(lambda node: X * (1 + node)), 2 * abs(X).max()
+    result = fit(Twice(), lambda m, x: m(x).mean(), DECAYED, train=train, test=X, **fields)
+    models = result.node(0), result.node(1), result.model
+    expected = [2 if "algorithm" in fields else 1, 2, 2]
+    close([largest_input(model.variables) / first for model in models], expected)
+    return 2 * first
 
 
 def check_schedule_free(**fields):

@@ -1,7 +1,5 @@
 """What `fit` does with a model's state and random streams, and with an optimizer's state."""
 
-import functools
-
 import equinox as eqx
 import flax.linen as nn
 import jax
@@ -18,11 +16,15 @@ from jaxdec.errors import ConfigError
 from jaxdec.run.tasks.tracing import objective
 from tests.support.plain_loop_checks import (
     DECAYED,
+    FP8,
     X,
+    check_asynchronous_state,
+    check_fp8_maxima,
     check_schedule_free,
     check_shared_state,
     close,
     fit,
+    largest_input,
     remembering,
 )
 
@@ -90,6 +92,12 @@ def test_shared_state_is_averaged_under_push_sum_and_its_bytes_count():
     assert sent[0] == pytest.approx(2 * sent[1])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("fields", [{}, {"clock": {"seconds": 0.1}}], ids=["threads", "clock"])
+def test_asynchronous_workers_average_shared_state_and_lose_no_change(fields):
+    check_asynchronous_state(**fields)
+
+
 def test_absent_clients_get_the_shared_state_of_the_server():
     fields = dict(local_steps=2, outer="fedavg", topology="complete", participation=0.5, nodes=4)
     train = jaxdec.each_node(lambda node: X + node)
@@ -104,7 +112,10 @@ def test_absent_clients_get_the_shared_state_of_the_server():
     [
         ({}, "reads state.memory, .* set learned_state='shared' .* or 'local'"),
         ({"learned_state": "all"}, "must be 'shared', 'local' or None"),
-        ({"learned_state": "shared", "engine": "async"}, "not supported by engine='async'"),
+        (
+            {"learned_state": "shared", "engine": "async", "wire_dtype": "int8"},
+            "would round the state",
+        ),
     ],
 )
 def test_several_nodes_must_be_told_what_to_do_with_learned_state(fields, message, tmp_path):
@@ -216,29 +227,11 @@ def test_all_nodes_start_from_the_first_batch_of_node_0_which_is_not_consumed():
     close(result.history["train/loss_nodes"][1], [0, 1], atol=1e-6)
 
 
-FP8 = functools.partial(nn.Fp8DirectDotGeneralOp, amax_history_length=2)
-
-
-class Twice(nn.Module):
-    @nn.compact
-    def __call__(self, x):
-        dense = nn.Dense(1, dot_general_cls=FP8)
-        return dense(x) + dense(2 * x)
-
-
 @pytest.mark.slow
 def test_fp8_maxima_of_several_uses_and_nodes_combine_by_maximum(tmp_path):
-    def largest(variables):
-        [layer] = variables[OVERWRITE_WITH_GRADIENT]["Dense_0"].values()
-        return layer["input_amax_history"].max()
-
-    fields = {"train": jaxdec.each_node(lambda node: X * (1 + node)), "test": X}
-    run = functools.partial(fit, Twice(), lambda m, x: m(x).mean(), SGD, **fields)
-    result, one = run(workdir=tmp_path), 2 * abs(X).max()
-    close([largest(result.node(i).variables) for i in range(2)], [one, 2 * one])
-    close(largest(result.model.variables), 2 * one)
-    close(largest(jaxdec.load_arrays(tmp_path).statistics), 2 * one)
-    close(largest(run(algorithm="allreduce", accumulate=2).node(0).variables), 2 * one)
+    expected = check_fp8_maxima(workdir=tmp_path)
+    close(largest_input(jaxdec.load_arrays(tmp_path).statistics), expected)
+    check_fp8_maxima(algorithm="allreduce", accumulate=2)
 
 
 def test_fp8_scales_among_plain_variables_are_not_trained():

@@ -18,7 +18,7 @@ from jaxdec.data.streams import StreamEndedError
 from jaxdec.engines.asynchronous import shared_data
 from jaxdec.engines.asynchronous.averaging import FlatAverage, PairwiseAverage
 from jaxdec.engines.asynchronous.group import Group
-from jaxdec.engines.asynchronous.replica import Replica, Update
+from jaxdec.engines.asynchronous.replica import Replica, Update, exchanged
 from jaxdec.engines.asynchronous.shardings import Sharding
 from jaxdec.engines.asynchronous.worker import Cuts, Endpoint, GradientRecord, Worker
 from jaxdec.engines.node import GradientFn, Model, update_keywords
@@ -57,7 +57,9 @@ def replica(
     every = Model(state.params, state.opt_state, state.statistics)
     model = jax.device_put(jax.tree.map(lambda x: x[worker], every), sharding)
     mode, pairing = settings.asynchronous.mode, pairwise_average(settings, is_flat=is_flat)
-    return Replica(model, update, mode, gradients, pairing, passes_count=True)
+    return Replica(
+        model, update, mode, gradients, pairing, passes_count=True, shared=settings.shared_state
+    )
 
 
 def pairwise_average(settings: Settings, *, is_flat: bool = False) -> PairwiseAverage:
@@ -142,7 +144,8 @@ def first_batch(run_data: RunData) -> data.Batch:
 
 def model_bytes(program: Program) -> int:
     """Returns the number of bytes that a worker sends to transfer its model to one neighbour."""
-    return pairwise_average(program.settings).nbytes(program.model.params)
+    sent = exchanged(program.model.params, program.model.statistics, program.settings.shared_state)
+    return pairwise_average(program.settings).nbytes(sent)
 
 
 def compile_ahead(session: RunContext, replica: Replica, gradient_fn: GradientFn) -> None:

@@ -136,6 +136,7 @@ class _Process:
             first[rank],
             build.pairwise_average(settings, is_flat=is_flat),
             passes_count=True,
+            shared=run.settings.shared_state,
         )
         build.compile_ahead(session, replica, gradient_fn)
         self._endpoint = MpiEndpoint(

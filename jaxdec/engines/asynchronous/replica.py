@@ -4,7 +4,7 @@ import functools
 import threading
 import time
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -15,6 +15,7 @@ from jaxdec.config.factories import UPDATES
 from jaxdec.engines.asynchronous.averaging import PLAIN, FlatAverage, PairwiseAverage
 from jaxdec.engines.node import Model
 from jaxdec.errors import NotFiniteError
+from jaxdec.models.adapters.base import picked, replaced
 
 # (gradient, optimizer state, parameters, step[, count]) → (parameters, optimizer state).
 Update = Callable[..., tuple[PyTree, PyTree]]
@@ -96,6 +97,11 @@ class Cut(NamedTuple):
     events: Events  # Those since the previous global snapshot. The last is this snapshot.
 
 
+def exchanged(params: PyTree, statistics: PyTree, shared: Collection[str]) -> PyTree:
+    """Returns what workers average: the parameters, and the `shared` state if there is any."""
+    return (params, picked(statistics, shared)) if shared else params
+
+
 @jax.jit
 def moved(params: PyTree, snapshot: PyTree, mean: PyTree) -> PyTree:
     """Applies a pairwise model average without losing gradient updates made in the meantime.
@@ -140,6 +146,7 @@ class Replica:
       gradients: The number of gradients that were already applied.
       pairing: Encodes and averages the models of an exchange.
       passes_count: Whether `update` also takes the number of gradients applied before.
+      shared: The names of the state that is averaged as if it were among the parameters.
 
     Attributes:
       averages: The number of exchanges that this object has completed.
@@ -154,6 +161,7 @@ class Replica:
         pairing: PairwiseAverage = PLAIN,
         *,
         passes_count: bool = False,
+        shared: Collection[str] = (),
     ):
         if mode not in MODES:
             raise ValueError(f"{mode=} must be one of {', '.join(MODES)}")
@@ -161,6 +169,8 @@ class Replica:
         self._is_strict = mode == "strict"
         self._pairing = pairing
         self._passes_count = passes_count
+        self._shared = shared
+        self._as_read = picked(model.statistics, shared)  # As the latest forward pass saw it.
         self.averages = 0
         self._version, self._gradients = 0, gradients
         self._exchanging = False
@@ -188,8 +198,12 @@ class Replica:
         jax.block_until_ready(updated)
         self._compile_averaging()
 
+    @property
+    def _exchanged(self) -> PyTree:
+        return exchanged(self._model.params, self._model.statistics, self._shared)
+
     def _compile_averaging(self) -> None:
-        params = self._model.params
+        params = self._exchanged
         sent = self._pairing.message(params, 0)
         self._is_finite(params, sent)
         jax.block_until_ready(self._pairing.mean(params, sent, sent))
@@ -200,7 +214,7 @@ class Replica:
 
         The result gives the shapes and dtypes of the buffers that receive a neighbour's model.
         """
-        return self._message(self.model.params, 0)
+        return self._message(self._exchanged, 0)
 
     def _message(self, params: PyTree, exchange: int) -> PyTree:
         return self._pairing.message(params, exchange)
@@ -222,7 +236,7 @@ class Replica:
         return is_flat and not (self._exchanging or self._pairing.is_random)
 
     def _snapshot(self, exchange: int) -> Snapshot:
-        params = self._model.params
+        params = self._exchanged
         return Snapshot(self._message(params, exchange), self._version, params)
 
     def read(self, number: int) -> Model:
@@ -233,6 +247,7 @@ class Replica:
         with self._changed:
             self.events.add("read", number)
             self._is_computing = True
+            self._as_read = picked(self._model.statistics, self._shared)
             return self._model
 
     def apply(self, grads: PyTree, statistics: PyTree, number: int, step: int = 0) -> None:
@@ -248,7 +263,10 @@ class Replica:
             self._changed.wait_for(lambda: not (self._is_strict and self._exchanging))
             self.events.add("apply", number, step)
             self._prepared = None  # Frees its memory before the update needs more.
-            params, opt_state, _ = self._model
+            params, opt_state, current = self._model
+            if self._shared:  # Exchanges may have changed it since the forward pass read it.
+                now, after = (picked(each, self._shared) for each in (current, statistics))
+                statistics = replaced(statistics, moved(after, self._as_read, now))
             count = [self._gradients] if self._passes_count else []
             self._model = Model(*self._update(grads, opt_state, params, step, *count), statistics)
             self._is_computing = False
@@ -329,14 +347,14 @@ class Replica:
             raise NotFiniteError(f"exchange {exchange}: the neighbour's model is not finite")
 
     def _commit(self, exchange: int, own: Snapshot, other: PyTree) -> PyTree:
-        """Ends an exchange with an average. Returns the parameters, which may not be ready."""
+        """Ends an exchange with an average. Returns the averaged arrays, which may not be ready."""
         with self._changed:
             self.events.add("average", exchange)
             self._mix(own, other)
             self.averages += 1
             self._end()
             self._changed_params()
-            return self._model.params
+            return self._exchanged
 
     def _is_finite(self, params: PyTree, message: PyTree) -> bool:
         return bool(self._pairing.is_finite(params, message))
@@ -346,8 +364,10 @@ class Replica:
         if self._version == own.version:
             mean = self._pairing.mean(own.held, own.params, other)
         else:
-            mean = _moved_by_mean(self._pairing, self._model.params, own.held, own.params, other)
-        self._model = self._model._replace(params=mean)
+            mean = _moved_by_mean(self._pairing, self._exchanged, own.held, own.params, other)
+        params, state = mean if self._shared else (mean, {})
+        statistics = replaced(self._model.statistics, state)
+        self._model = self._model._replace(params=params, statistics=statistics)
 
     def abandon(self, exchange: int) -> None:
         """Ends the model exchange with ID `exchange`, and leaves this worker's model unchanged."""

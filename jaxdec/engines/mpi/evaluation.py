@@ -14,6 +14,7 @@ from jaxdec._typing import PyTree
 from jaxdec.data.indexed import InOrder
 from jaxdec.distributed.placement import REPLICATED
 from jaxdec.distributed.world import World
+from jaxdec.models.adapters.base import by_name, is_overwritten, replaced
 from jaxdec.run.evaluation.eval_batches import row_count
 from jaxdec.run.evaluation.evaluate import Evaluation, with_node_means
 
@@ -119,7 +120,8 @@ class MpiEvaluation(Evaluation):
 
 def _average(world: World, tree: PyTree) -> PyTree:
     """Averages a pytree over all MPI processes, and drops its leading node axis of length 1."""
-    leaves, structure = jax.tree.flatten(jax.device_get(tree))
+    tree = jax.device_get(tree)
+    leaves, structure = jax.tree.flatten(tree)
     floats = {i: x for i, x in enumerate(leaves) if jnp.issubdtype(x.dtype, jnp.inexact)}
     sums = {
         i: np.array(x[0], np.promote_types(x.dtype, np.float32), order="C")
@@ -131,4 +133,14 @@ def _average(world: World, tree: PyTree) -> PyTree:
         lambda every: stacking.mean(jax.tree.map(lambda *xs: np.concatenate(xs), *every)),
     )
     means = [np.asarray(sums.get(i, counters[i]), x.dtype) for i, x in enumerate(leaves)]
-    return jax.tree.unflatten(structure, means)
+    maxima = largest(
+        world, {name: x[0] for name, x in by_name(tree).items() if is_overwritten(name)}
+    )
+    return replaced(jax.tree.unflatten(structure, means), maxima)
+
+
+def largest(world: World, arrays: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
+    """Returns the maxima of FP8 scales over all MPI processes, which have the same names."""
+    if not arrays:
+        return {}
+    return world.reduce(arrays, lambda every: jax.tree.map(lambda *xs: np.max(xs, 0), *every))

@@ -11,8 +11,10 @@ from jaxdec import storage
 from jaxdec._arrays import tree_bytes
 from jaxdec.distributed.world import World
 from jaxdec.engines.mpi.checkpoints import find_latest
+from jaxdec.engines.mpi.evaluation import largest
 from jaxdec.errors import CheckpointError, warn
 from jaxdec.loop.results.collect import Model
+from jaxdec.models.adapters.base import by_name, is_overwritten, replaced
 from jaxdec.run.evaluator import Evaluator
 from jaxdec.run.program import Program
 from jaxdec.workdir import array_names
@@ -75,7 +77,10 @@ def from_workdir(
     # A finished elastic run may be opened by a job of another size.
     sources = [rank % saved.nodes for rank in range(world.size)]
     held = {sources[world.rank]: model(saved.read(like, sources))}
+    own = by_name(held[sources[world.rank]][1])
+    maxima = largest(world, {name: x for name, x in own.items() if is_overwritten(name)})
     params, statistics = model(saved.read(like, None))
+    statistics = replaced(statistics, maxima)
     if evaluator.program.settings.recalibrate_batches:
         placed = evaluator.program.placement.replicate(params, evaluator.program.state_specs.params)
         statistics = evaluator.create().recalibrate(placed, statistics)

@@ -16,7 +16,8 @@ from jaxdec._arrays import is_key as is_key
 from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 
-# Calls a model as a training step does. Adapters only trace it.
+# Calls a model as a training step does, and returns the explicit state that the loss returned, or
+# None. Adapters only trace it.
 Use = Callable[[Any], Any]
 Path = tuple[Any, ...]
 
@@ -41,10 +42,12 @@ class Adapter(abc.ABC):
       key_types: The PRNG implementation of each typed random key in the state, by name. `call` and
         `bind` take those keys as integer arrays, which can be averaged, sent and saved.
       batch_norms: The names of the state of the framework's BatchNorm layers.
+      stuck: A message for each part that training cannot change, although the user may expect it.
     """
 
     key_types: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     batch_norms: frozenset[str] = frozenset()
+    stuck: tuple[str, ...] = ()
 
     @abc.abstractmethod
     def merge(self, arrays: Arrays, key: jax.Array | None = None, train: bool = False) -> Any:

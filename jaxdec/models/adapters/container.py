@@ -80,7 +80,8 @@ def split(
     a list of layers, the first layer's kernel has the path ("0", "kernel", "value").
 
     `use(model)` computes the training loss. If given, it is traced to find the variables recorded
-    with `sow`. `state` names parameters of the modules that count as state instead.
+    with `sow`, and to see whether the loss returns a new model state. `state` names parameters
+    of the modules that count as state instead.
     """
     modules = modules_in(tree)
     leaves = [_Module(n) if n in modules else x for n, x in by_name(tree, _is_module).items()]
@@ -93,11 +94,12 @@ def split(
         return selects(trainable, (*".".join(map(str, path)).split("."), *suffix), x)
 
     use_modules = None if use is None else lambda modules: use(_filled(marked, modules))
+    use_rest = None if use is None else lambda rest: use(_filled(rest, nnx.clone(modules)))
     graph, nested = flax_nnx.split(modules, is_trained, use_modules, state)
-    rest, flat = pytree.split(marked, trainable, checks=use is not None)
+    rest, flat = pytree.split(marked, trainable, use_rest)
     names = Arrays(*(jax.tree.unflatten(jax.tree.structure(x), list(by_name(x))) for x in nested))
     arrays = Arrays(
         *(by_name(inside) | beside for inside, beside in zip(nested, flat, strict=True))
     )
     norms = graph.batch_norms | rest.batch_norms
-    return ContainerAdapter(graph, names, rest, batch_norms=norms), arrays
+    return ContainerAdapter(graph, names, rest, batch_norms=norms, stuck=rest.stuck), arrays

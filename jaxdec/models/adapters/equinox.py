@@ -47,17 +47,17 @@ def inference_flags(leaves: Mapping[str, Any]) -> list[str]:
 
 def training_flags(
     leaves: Mapping[str, Any], trained: Collection[str], frozen: Collection[str]
-) -> dict[str, bool]:
-    """Returns the `inference` fields to change for training, given the names of the parameters.
+) -> list[str]:
+    """Returns the `inference` fields to clear for training, given the names of the parameters.
 
     If all layers are in inference mode, as in the result of an earlier run, those that are not
     frozen are switched to training mode. Any other model is trained in the modes that it has.
     """
     flags = inference_flags(leaves)
     if not all(leaves[name] for name in flags):
-        return {}
+        return []
     is_frozen = frozen_layers(*([tuple(x.split(".")) for x in each] for each in (trained, frozen)))
-    return {name: False for name in flags if not is_frozen(tuple(name.split(".")[:-1]))}
+    return [name for name in flags if not is_frozen(tuple(name.split(".")[:-1]))]
 
 
 def batch_norms(tree: PyTree) -> frozenset[str]:

@@ -3,7 +3,7 @@
 import contextlib
 import dataclasses
 import uuid
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import flax.linen as nn
@@ -98,7 +98,7 @@ class LinenAdapter(Adapter):
 
 def module_of(model: Any) -> nn.Module | None:
     """Returns the unbound module of a Linen module or (module, variables) pair, or else None."""
-    if isinstance(model, tuple) and len(model) == 2:
+    if isinstance(model, tuple) and len(model) == 2 and isinstance(model[1], Mapping):
         model = model[0]
     if not isinstance(model, nn.Module):
         return None

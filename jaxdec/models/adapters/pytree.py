@@ -15,12 +15,19 @@ from jaxdec.models.adapters.base import (
     Adapter,
     Arrays,
     PyTree,
+    Use,
     by_name,
     is_array,
     is_overwritten,
     name_of,
     selects,
+    trace_on_one_node,
     with_key_data,
+)
+
+_NOT_RETURNED = (
+    "model has explicit state, which the loss does not return, so it would never be updated; end "
+    "the loss with: return loss, metrics, new_state"
 )
 
 
@@ -56,18 +63,19 @@ class PytreeAdapter(Adapter):
       structure: The tree definition.
       constants: All leaves in tree order, keyed by path, with None in place of arrays.
       inference_flags: The paths of Equinox's `inference` flags. Evaluation sets the flags to True.
+      training_flags: Those of them that training sets to False.
       state_path: The path of the state that the loss updates and returns, or None if there is none.
     """
 
     structure: Any
     constants: dict[str, Any]
     inference_flags: list[str]
+    training_flags: list[str]
     state_path: tuple[Any, ...] | None
 
     def merge(self, arrays: Arrays, key: jax.Array | None = None, train: bool = False) -> Any:
         leaves = self.constants | arrays.frozen | arrays.statistics | arrays.params
-        if not train:
-            leaves |= dict.fromkeys(self.inference_flags, True)
+        leaves |= dict.fromkeys(self.training_flags if train else self.inference_flags, not train)
         return self.structure.unflatten([leaves[name] for name in self.constants])
 
     def statistics_after(self, model: Any, before: PyTree) -> PyTree:
@@ -78,10 +86,7 @@ class PytreeAdapter(Adapter):
             return super().with_returned_state(state, before)
         overwritten = {name: x for name, x in before.items() if is_overwritten(name)}
         if state is None and before.keys() - overwritten:
-            raise ConfigError(
-                "model has explicit state, which the loss does not return, so it would never be "
-                "updated; end the loss with: return loss, metrics, new_state"
-            )
+            raise ConfigError(_NOT_RETURNED)
         after = with_key_data(_state_leaves(self.state_path, state)) | overwritten
         old, new = ({name: x.shape for name, x in each.items()} for each in (before, after))
         for name in sorted(old.keys() | new.keys()):
@@ -106,14 +111,17 @@ class PytreeAdapter(Adapter):
         vars(self).update(state, structure=jax.tree.structure(state["structure"]))
 
 
-def split(tree: PyTree, trainable: Any, *, checks: bool) -> tuple[PytreeAdapter, Arrays]:
+def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[PytreeAdapter, Arrays]:
     """Splits a pytree model into its static structure and its arrays.
 
     Leaves that are not arrays stay constant. The filter `trainable` selects the parameters to
-    train. With `checks`, a model is refused if it has a part that would silently stay as it is.
+    train.
+
+    `use(model)` runs the training loss. It is called only to find out whether the loss returns a
+    new model state. With `use=None`, that check and those of the constants are skipped.
     """
     leaves, fields = by_name(tree), equinox.fields(tree)
-    state_path, state = _find_state(tree, checks)
+    state_path, state = _find_state(tree, trainable, use)
     state |= {name: x for name, x in leaves.items() if is_array(x) and is_overwritten(name)}
     params, frozen, constants = {}, {}, dict.fromkeys(leaves)
     for name, x in leaves.items():
@@ -127,14 +135,17 @@ def split(tree: PyTree, trainable: Any, *, checks: bool) -> tuple[PytreeAdapter,
             params[name] = x
         else:
             frozen[name] = x
-    if checks and not all(map(np.isscalar, leaves.values())):  # That has an error of its own.
-        _check_constants(constants, fields, trainable)
+    stuck = [] if use is None else list(_stuck_constants(constants, fields, trainable))
+    if state_path is None and any(map(equinox.is_state, jax.tree.leaves(tree, equinox.is_state))):
+        stuck.append(_NOT_RETURNED)
     adapter = PytreeAdapter(
         jax.tree.structure(tree),
-        constants | equinox.training_flags(fields, params, frozen),
+        constants,
         equinox.inference_flags(fields),
+        equinox.training_flags(fields, params, frozen),
         state_path,
         batch_norms=equinox.batch_norms(tree),
+        stuck=tuple(stuck),
     )
     return adapter, Arrays(params, state, frozen)
 
@@ -143,19 +154,26 @@ def _is_selected(trainable: Any, name: str, x: Any) -> bool:
     return selects(trainable, tuple(name.split(".")), x)
 
 
-def _find_state(tree: PyTree, checks: bool) -> tuple[tuple[Any, ...] | None, dict[str, Any]]:
+def _find_state(
+    tree: PyTree, trainable: Any, use: Use | None
+) -> tuple[tuple[Any, ...] | None, dict[str, Any]]:
     """Finds the part of a model that is state: a `Stateful.state` or an `equinox.nn.State`.
 
     Returns the state's path in `tree` and its leaves by name, or (None, {}) if there is none.
+    An Equinox state counts as frozen if `trainable` leaves it out and the loss does not return it.
     """
     if isinstance(tree, Stateful):
         path: Any = (jax.tree_util.GetAttrKey("state"),)
         return path, _state_leaves(path, tree.state)
     nodes = jax.tree.leaves_with_path(tree, equinox.is_state)
     states = {path: _state_leaves(path, node) for path, node in nodes if equinox.is_state(node)}
+    leaves = {name: x for state in states.values() for name, x in state.items()}
+    is_excluded = leaves and not any(_is_selected(trainable, *item) for item in leaves.items())
+    if is_excluded and use is not None and not _returns_state(tree, use):
+        return None, {}
     if len(states) == 1:
         return states.popitem()
-    if not (states and checks):
+    if not states or use is None:
         return None, {}
     raise ConfigError(
         f"model has {len(states)} Equinox states, but the loss can return only one; pass "
@@ -163,26 +181,33 @@ def _find_state(tree: PyTree, checks: bool) -> tuple[tuple[Any, ...] | None, dic
     )
 
 
+def _returns_state(tree: PyTree, use: Use) -> bool:
+    copy = jax.tree.map(lambda x: x, tree)  # Equinox invalidates a state when it is updated
+    return trace_on_one_node(lambda: use(copy)) is not None
+
+
 def _state_leaves(root: tuple[Any, ...], state: PyTree) -> dict[str, jax.Array]:
     return {name_of(root + path): jnp.asarray(x) for path, x in jax.tree.leaves_with_path(state)}
 
 
-def _check_constants(constants: dict[str, Any], fields: dict[str, Any], trainable: Any) -> None:
-    """Refuses weights that are not arrays, unless `trainable` leaves them out.
+def _stuck_constants(
+    constants: dict[str, Any], fields: dict[str, Any], trainable: Any
+) -> Iterator[str]:
+    """Describes the weights that are not arrays, unless `trainable` leaves them out.
 
     Numbers among the `fields` of Equinox modules are settings.
     """
     for name, x in constants.items():
         is_number = isinstance(x, float | np.floating) and name not in fields
         if is_number and _is_selected(trainable, name, np.asarray(x)):
-            raise ConfigError(
+            yield (
                 f"model has {name}={x}, which is a number and not an array; use jnp.asarray({x}) "
                 "to train it, or leave it out with trainable= to keep it constant"
             )
         if isinstance(x, nn.Module) and x.scope is not None:
             weights = by_name({name: x.variables.get("params")})
             if any(_is_selected(trainable, *item) for item in weights.items()):
-                raise ConfigError(
+                yield (
                     f"model has a bound Linen module at {name}, which cannot be trained inside a "
                     "container; put its variables there and call apply in the loss, or leave it "
                     "out with trainable= to keep it constant"

@@ -232,7 +232,6 @@ class GivenRounds:
         make: Callable[[optax.GradientTransformationExtraArgs], NodeStep],
         algorithm: Callable[[Gossip], optax.GradientTransformationExtraArgs],
         gossip: Gossip,
-        shared: Collection[str] = (),
     ) -> NodeStep:
         """Returns a node's step that takes a `Round` after its other positional arguments.
 
@@ -263,7 +262,9 @@ class GivenRounds:
             kept = clocks.unless_absent(mass > 0, new, state, self._counters)
             if self._is_fedavg and self._round(phase) is not None:  # All take the server's model.
                 opt_state = kept.opt_state._replace(fragments=new.opt_state.fragments)
-                statistics = replaced(kept.statistics, picked(new.statistics, shared))
+                statistics = replaced(
+                    kept.statistics, picked(new.statistics, settings.shared_state)
+                )
                 kept = TrainState(kept.step, new.params, statistics, opt_state)
             return kept, metrics
 

@@ -30,7 +30,7 @@ REPORTED = "loss"
 # The keyword of `update` with the model's state by name, if the nodes exchange some of it.
 MODEL_STATE = "model_state"
 # The entry of the metrics in which `as_objective` passes on the state that a loss returned.
-_STATE = "__state__"
+RETURNED_STATE = "__state__"
 
 
 class _AtStep(NamedTuple):
@@ -146,7 +146,7 @@ class Objective:
             (value, metrics, total), after = self.pure.call(
                 of_model, current, scale_state.removed(statistics), frozen, key, train
             )
-            returned = metrics.pop(_STATE, None)
+            returned = metrics.pop(RETURNED_STATE, None)
             if train and adapter is not None:
                 after = adapter.with_returned_state(returned, after)
             after = scale_state.carried_over(statistics, after)
@@ -280,7 +280,7 @@ def as_objective(loss: Callable[..., Any]) -> Callable[..., tuple[jax.Array, Met
                 "float"
             )
         scalars = {what: _floating(x) for what, x in every.items()}
-        return value, scalars | ({_STATE: state[0]} if state else {})
+        return value, scalars | ({RETURNED_STATE: state[0]} if state else {})
 
     return called
 

@@ -24,7 +24,13 @@ from jaxdec.models.pure import take_apart
 from jaxdec.models.stored_weights import StoredWeight, read_stored
 from jaxdec.run.tasks import assignments, learned_state
 from jaxdec.run.tasks.assignments import ASSIGNED
-from jaxdec.run.tasks.objective import Objective, as_objective, takes_step, with_node_axis
+from jaxdec.run.tasks.objective import (
+    RETURNED_STATE,
+    Objective,
+    as_objective,
+    takes_step,
+    with_node_axis,
+)
 from jaxdec.xla import flops, internals
 
 
@@ -139,11 +145,11 @@ def _traced(
     arguments.
     """
 
-    def use_on(model: Any, batch: PyTree) -> None:
-        loss(model, batch, jax.random.key(seed), True)
+    def use_on(model: Any, batch: PyTree) -> PyTree:
+        return loss(model, batch, jax.random.key(seed), True)[1].get(RETURNED_STATE)
 
-    def use(model: Any) -> None:
-        use_on(model, jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), batch))
+    def use(model: Any) -> PyTree:
+        return use_on(model, jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), batch))
 
     def create() -> Any:
         made = builders.call(model, seed) if builders.is_builder(model) else model
