@@ -1,4 +1,4 @@
-"""Describes a Llama-style `Gpt` that was trained from scratch in the terms of transformers."""
+"""Describes a `Gpt` that was trained from scratch in the terms of transformers."""
 
 from typing import Any
 
@@ -15,18 +15,32 @@ def config(model: Gpt) -> dict[str, Any]:
     """Returns the model's config.json. A padded vocabulary stays padded.
 
     Raises:
-      ConfigError: The model is not a plain Llama.
+      ConfigError: The model is not a plain GPT-2 or Llama.
     """
     block: Any = model.block_at(("blocks", 0))
     if obstacle := _obstacle(model, block):
         raise ConfigError(
             "format='huggingface' needs a model from jaxdec.models.from_pretrained, or a Gpt with "
-            f"style='llama', but this one has {obstacle}; leave out the format"
+            f"style='gpt2' or 'llama', but this one has {obstacle}; leave out the format"
         )
     rows, width = model.embed.embedding.shape
-    found = {
+    # Without these, transformers would assume the ids of the published model's tokenizer.
+    found: dict[str, Any] = {"vocab_size": rows, "bos_token_id": None, "eos_token_id": None}
+    found["tie_word_embeddings"] = model.head is None
+    if block.gate is None:
+        return found | {
+            "model_type": "gpt2",
+            "n_positions": model.context,
+            "n_embd": width,
+            "n_layer": model.layers,
+            "n_head": model.heads,
+            "n_inner": block.up.out_features,
+            "activation_function": "gelu_new",
+            "layer_norm_epsilon": model.norm.epsilon,
+            **dict.fromkeys(("attn_pdrop", "embd_pdrop", "resid_pdrop"), block.drop.rate),
+        }
+    found |= {
         "model_type": "llama",
-        "vocab_size": rows,
         "max_position_embeddings": model.context,
         "hidden_size": width,
         "num_hidden_layers": model.layers,
@@ -37,12 +51,8 @@ def config(model: Gpt) -> dict[str, Any]:
         "hidden_act": "silu",
         "rms_norm_eps": model.norm.epsilon,
         "rope_theta": float(block.rope_base),
-        "tie_word_embeddings": model.head is None,
         "attention_bias": block.qkv.use_bias,
         "mlp_bias": block.up.use_bias,
-        # Without these, transformers would assume the ids of Llama's tokenizer.
-        "bos_token_id": None,
-        "eos_token_id": None,
     }
     if block.rope_scaling is not None:
         found["rope_scaling"] = {"rope_type": "llama3", **block.rope_scaling._asdict()}
@@ -57,13 +67,15 @@ def outline(model: Gpt, settings: families.Config) -> Gpt:
 
 
 def _obstacle(model: Gpt, block: Block) -> str | None:
-    """Returns what the model computes differently from Llama, whatever its parameters are."""
-    if block.uses_gelu:
+    """Returns what the model computes differently from its family, whatever its parameters are."""
+    if block.uses_gelu and block.gate is not None:
         return "another style"
     if model.layer_kinds is not None:
         return "layer_kinds"
     if block.query_scale is not None:
         return "a score_divisor"
+    if block.gate is None and model.kv_heads != model.heads:
+        return "fewer kv_heads than heads"
     if not all(type(x) is nnx.Linear for x in (block.qkv, block.up)):
         return "replaced layers"
     return None

@@ -65,7 +65,8 @@ def files(
     """
     if type(model) is Gpt and model.origin is None and format == "huggingface":
         config = from_scratch.config(model)
-        _check_structure(model, from_scratch.outline(model, config), "Llama", format)
+        called = "GPT-2" if config["model_type"] == "gpt2" else "Llama"
+        _check_structure(model, from_scratch.outline(model, config), called, format)
         return _converted(_files_from_scratch(model, config, tokens, dtype), dtype)
     if not isinstance(model, Gpt) or model.origin is None:
         raise ConfigError(

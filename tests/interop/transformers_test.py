@@ -146,11 +146,12 @@ def test_logits_match_before_training_and_after_export(family, options, tmp_path
             "biases": ("qkv", "attention_out"),
             "rope_scaling": RopeScaling(8.0, 1.0, 4.0, 32),
         },
+        {"style": "gpt2", "mlp": 24, "norm_epsilon": 1e-2, "vocabulary_multiple": 64},
     ],
-    ids=["grouped", "scaled"],
+    ids=["grouped", "scaled", "gpt2"],
 )
 def test_logits_match_after_training_from_scratch(options, tmp_path):
-    model = Gpt((40,), 260, 2, 4, 16, "llama", **options, rngs=nnx.Rngs(0))
+    model = Gpt((40,), 260, 2, 4, 16, **{"style": "llama"} | options, rngs=nnx.Rngs(0))
     rng = np.random.default_rng(0)  # At their initial size, the weights would hide wrong settings.
     model = jax.tree.map(lambda x: x + 0.3 * rng.standard_normal(x.shape, np.float32), model)
     result = tuned_briefly(model)

@@ -11,6 +11,7 @@ import tokenizers
 from flax import nnx
 
 import jaxdec
+from jaxdec.data.text import token_writer
 from jaxdec.errors import ConfigError
 from jaxdec.models import from_pretrained, publish
 from jaxdec.models.gpt import Gpt, LayerKind
@@ -43,8 +44,18 @@ def test_the_export_has_the_tokenizer_even_if_its_source_is_gone(tmp_path):
     assert "needs a run that fine-tunes" in done.stderr
 
 
+def test_bytes_need_no_tokenizer_and_the_export_gets_one(tmp_path):
+    text = "".join(map(chr, range(32, 400))) + "\t€\n"
+    (tmp_path / "a.jsonl").write_text(f"{json.dumps({'text': text})}\n" * 60)
+    record = token_writer.prepare(str(tmp_path / "a.jsonl"), "bytes", tmp_path / "out", "text")
+    ids = np.fromfile(tmp_path / "out/train.bin", "<u2", len(text.encode()) + 1).tolist()
+    assert ids == [*text.encode(), 256]
+    theirs = tokenizers.Tokenizer.from_str(record.definition)
+    assert (theirs.encode(text).ids, theirs.decode(ids)) == (ids[:-1], text)
+
+
 def test_an_export_without_a_tokenizer_says_so(capsys):
-    model = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), llama())
+    model = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), llama(style="gpt2"))
     assert list(dict(publish.files(model, "huggingface"))) == ["model.safetensors", "config.json"]
     assert "has no tokenizer" in capsys.readouterr().out
 
@@ -52,7 +63,7 @@ def test_an_export_without_a_tokenizer_says_so(capsys):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"style": "gpt2"}, "another style"),
+        ({"style": "gpt2", "kv_heads": 1}, "fewer kv_heads"),
         ({"style": "gemma3"}, "another style"),
         ({"layer_kinds": [LayerKind(2, 100.0)]}, "layer_kinds"),
         ({"score_divisor": 3}, "score_divisor"),

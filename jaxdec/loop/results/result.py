@@ -173,7 +173,7 @@ class Result:
           format: For a model from `jaxdec.models.from_pretrained`: "huggingface" writes a model
             that transformers loads, with the LoRA adapters merged into its weights. "peft" writes
             only the adapters, for PEFT. Both include the tokenizer. "huggingface" also takes a
-            Llama-style `Gpt` that was trained from scratch.
+            `Gpt` that was trained from scratch.
           dtype: With `format`: "float32", "bfloat16" or "float16". By default, the tensors keep the
             model's dtype.
           merge_onto: With "huggingface": "rounded" adds the adapters to the frozen weights as
