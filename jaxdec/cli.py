@@ -31,8 +31,10 @@ COMMANDS = {
     "status": Command("jaxdec.tools.status", "main", "show the runs and peers on a hub"),
     "runs": Command("jaxdec.tools.runs", "main", "list the runs on a hub, or delete one"),
     "check": Command("jaxdec.tools.check", "start", "test a config on this machine or cluster"),
-    "sweep": Command("jaxdec.tools.sweep", "main", "run a config's hyperparameter sweep"),
-    "compare": Command("jaxdec.tools.compare", "main", "tabulate and plot existing runs"),
+    "sweep": Command("jaxdec.tools.sweep", "main", "train a config's sweep, and tune each method"),
+    "compare": Command(
+        "jaxdec.tools.compare", "main", "write a table or a figure of existing runs"
+    ),
     "audit": Command(
         "jaxdec.tools.audit", "start", "check overlap and memory for a target platform"
     ),
@@ -47,6 +49,12 @@ COMMANDS = {
     "data": Command("jaxdec.tools.data", "main", "list and prepare datasets"),
     "preview": Command("jaxdec.tools.preview", "start", "show what fine-tuning will learn"),
     "export": Command("jaxdec.tools.export", "main", "write a run's mean model for other programs"),
+}
+# The headings of `jaxdec --help`, and the commands under each.
+GROUPS = {
+    "Study a method": ("train", "sweep", "compare", "simulate", "data", "export"),
+    "Train on a cluster": ("plan", "launch", "check", "calibrate", "audit", "replay"),
+    "Fine-tune, and train with peers": ("preview", "hub", "status", "runs"),
 }
 
 
@@ -83,7 +91,9 @@ def main() -> int | None:
 
 def overview() -> str:
     """Returns the text of `jaxdec --help`."""
-    lines = [f"  {name:<11}{command.summary}" for name, command in COMMANDS.items()]
+    lines = []
+    for heading, names in GROUPS.items():
+        lines += [f"{heading}:", *(f"  {name:<11}{COMMANDS[name].summary}" for name in names)]
     return "\n".join(
         [
             str(jaxdec.__doc__),
