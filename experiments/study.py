@@ -1,4 +1,4 @@
-"""Shared code of the studies: learning rate tuning, error bars and README tables."""
+"""Shared code of the studies: their runs, and the tables in their READMEs."""
 
 import dataclasses
 import json
@@ -14,7 +14,11 @@ from matplotlib.axes import Axes
 from ml_collections import ConfigDict
 
 from jaxdec.loop.run_context import keep_compiled
-from jaxdec.studies import rates, rows
+from jaxdec.studies import outcome, rates, rows
+from jaxdec.studies.comparison import Comparison
+from jaxdec.studies.outcome import RATE, SPLIT
+from jaxdec.studies.tables import Table
+from jaxdec.studies.tuning import Row
 from jaxdec.tools import sweep
 
 
@@ -29,52 +33,36 @@ class Cell(NamedTuple):
         return self.overrides | {"algorithm.learning_rate": rate, "seed": seed}
 
 
-class Outcome(NamedTuple):
-    """The results of a cell at its best learning rate."""
-
-    rate: float
-    at_edge: bool  # Whether the rate is the smallest or largest one tried.
-    lines: list[dict[str, Any]]  # One record of results.jsonl per seed.
-
-    def values(self, name: str) -> np.ndarray:
-        """Returns a metric's value for each seed."""
-        return np.array([line[name] for line in self.lines], float)
-
-
-def bits(outcome: Outcome) -> np.ndarray:
+def bits(row: Row) -> np.ndarray:
     """Returns the test loss in bits for each seed."""
-    return outcome.values("eval/loss") / np.log(2)
+    return row.values("eval/loss") / np.log(2)
 
 
 @dataclasses.dataclass(frozen=True)
 class Study:
-    """A set of configurations whose learning rates are all tuned in the same way.
+    """A set of configurations, each of which is reported at one learning rate.
 
-    The first seed selects the learning rate, and the other seeds are reported. A cell with a single
-    learning rate skips the first seed.
+    A published cell keeps its rate in rates.jsonl, and the README says how that was chosen. A new
+    cell is tuned as in `jaxdec sweep`, with the first seed and a validation split. Its grid grows
+    outward from the three middle rates.
 
     Args:
       folder: The directory of results.jsonl. Runs recorded there are skipped.
       get_config: Returns the base config.
       cells: The configurations, by name.
-      score: The metric to maximize, or to minimize if its name ends in "loss".
       seeds: The tuning seed, followed by the reported seeds.
-      tuning: Extra overrides for tuning runs, such as a validation split.
-      outward: Whether to start with the three middle rates and extend the range until the best is
-        inside it. Otherwise all rates are tried.
     """
 
     folder: pathlib.Path
     get_config: Callable[[], ConfigDict]
     cells: Mapping[str, Cell]
-    score: str = "eval/accuracy"
     seeds: Sequence[int] = (0, 1, 2, 3)
-    tuning: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    outward: bool = False
 
-    def run(self, most: int = 8, jobs: int = 1) -> dict[str, Outcome]:
+    def run(self, most: int = 8, jobs: int = 1) -> dict[str, Row]:
         """Trains the missing runs, vmapping up to `most` in each of `jobs` processes."""
         keep_compiled()
+        while runs := [run for name in self._unsettled() for run in self._to_try(name)]:
+            self._train(runs, most, jobs)
         return self.run_by(lambda added: self._train(added, most, jobs))
 
     def _train(self, added: list[dict[str, Any]], most: int, jobs: int) -> None:
@@ -87,47 +75,53 @@ class Study:
             rows.write(self.folder, recorded.values())
             shutil.rmtree(self.folder / "unfinished")
 
-    def run_by(self, do: Callable[[list[dict[str, Any]]], None]) -> dict[str, Outcome]:
-        """Runs the study with `do`, which takes a list of overrides and trains the missing ones."""
-        tuned = [cell for cell in self.cells.values() if len(cell.rates) > 1]
-        while runs := [self._trial(cell, rate) for cell in tuned for rate in self._to_try(cell)]:
-            do(runs)
-            if not self.outward:
-                break
-        results = Results(self.folder)
-        best = [(cell, rates.best(self._losses(cell, results))) for cell in self.cells.values()]
-        do([cell.at(rate, seed) for cell, rate in best for seed in self.seeds[1:]])
+    def run_by(self, do: Callable[[list[dict[str, Any]]], None]) -> dict[str, Row]:
+        """Runs the reported seeds with `do`, which takes overrides and trains the missing runs."""
+        chosen = self._chosen()
+        do([self.cells[x].at(chosen[x][0], seed) for x in self.cells for seed in self.seeds[1:]])
         return self.outcomes()
 
-    def outcomes(self) -> dict[str, Outcome]:
-        """Returns the stored outcome of every cell."""
-        results, found = Results(self.folder), {}
-        for name, cell in self.cells.items():
-            rate = rates.best(losses := self._losses(cell, results))
-            lines = [results.line(cell.at(rate, seed)) for seed in self.seeds[1:]]
-            found[name] = Outcome(rate, rates.is_at_edge(losses), lines)
-        return found
-
-    def _trial(self, cell: Cell, rate: float) -> dict[str, Any]:
-        """Returns the overrides of a tuning run."""
-        return cell.at(rate, self.seeds[0]) | self.tuning
-
-    def _losses(self, cell: Cell, results: "Results") -> dict[float, float]:
-        """Returns the loss, or the negated score, of each rate among which the best is chosen."""
-        if len(cell.rates) == 1:
-            return {cell.rates[0]: 0.0}
-        sign = 1 if self.score.endswith("loss") else -1
+    def outcomes(self) -> dict[str, Row]:
+        """Returns the row of every cell, from the stored runs."""
+        results, chosen = Results(self.folder), self._chosen()
+        runs = {
+            name: [results.outcome(cell.at(chosen[name][0], seed)) for seed in self.seeds[1:]]
+            for name, cell in self.cells.items()
+        }
         return {
-            rate: sign * results.line(self._trial(cell, rate))[self.score]
-            for rate in cell.rates
-            if not self.outward or self._trial(cell, rate) in results
+            name: dataclasses.replace(row, edges=[RATE] * chosen[name][1])
+            for name, row in Comparison(runs).rows.items()
         }
 
-    def _to_try(self, cell: Cell) -> Sequence[float]:
-        """Returns the learning rates to try next, or none if tuning is complete."""
-        if not self.outward:
-            return cell.rates
-        return rates.to_try(sorted(cell.rates), self._losses(cell, Results(self.folder)))
+    def _fixed(self) -> dict[str, tuple[float, bool]]:
+        """Returns the rates that need no tuning, and whether each was at the edge of its grid."""
+        path = self.folder / "rates.jsonl"
+        lines = read_lines(self.folder, path.name) if path.exists() else []
+        single = {name: (x.rates[0], False) for name, x in self.cells.items() if len(x.rates) == 1}
+        return {line["cell"]: (line["rate"], line["at_edge"]) for line in lines} | single
+
+    def _unsettled(self) -> list[str]:
+        return sorted(self.cells.keys() - self._fixed().keys())
+
+    def _chosen(self) -> dict[str, tuple[float, bool]]:
+        if untuned := [name for name in self._unsettled() if self._to_try(name)]:
+            raise LookupError(f"{untuned[0]} is not tuned; call Study.run, or give it one rate")
+        tuned = {name: self._tuned(name) for name in self._unsettled()}
+        return self._fixed() | {k: (x.best[RATE], bool(x.edges)) for k, x in tuned.items()}
+
+    def _trials(self, name: str) -> dict[float, dict[str, Any]]:
+        cell = self.cells[name]
+        return {rate: cell.at(rate, self.seeds[0]) | {SPLIT: 0.1} for rate in sorted(cell.rates)}
+
+    def _tuned(self, name: str) -> Row:
+        results = Results(self.folder)
+        runs = [results.outcome(x) for x in self._trials(name).values() if x in results]
+        return Comparison({name: runs}).rows[name] if runs else Row([])
+
+    def _to_try(self, name: str) -> list[dict[str, Any]]:
+        trials, row = self._trials(name), self._tuned(name)
+        tried = [values[RATE] for values, _ in row.losses]
+        return [trials[rate] for rate in rates.to_try(list(trials), tried, row.best.get(RATE, 0))]
 
 
 class Results:
@@ -150,6 +144,12 @@ class Results:
         if overrides not in self:
             raise LookupError(f"{self._folder}/results.jsonl lacks {overrides}; run the study")
         return self._lines[self._key(overrides)]
+
+    def outcome(self, overrides: dict[str, Any]) -> outcome.Outcome:
+        """Returns the record of a run as `Comparison` takes it."""
+        settings = {name: x for name, x in overrides.items() if name != "seed"}
+        run = rows.as_outcome(self.line(overrides))
+        return dataclasses.replace(run, settings=settings, only_tunes=SPLIT in settings)
 
     @staticmethod
     def _key(overrides: dict[str, Any]) -> str:
@@ -193,7 +193,7 @@ def mean_and_error(values: Sequence[float] | np.ndarray, digits: int = 2) -> str
 
 def standard_error(values: Sequence[float] | np.ndarray) -> float:
     """Returns the standard error of the mean, using the unbiased sample variance."""
-    return float(np.std(values, ddof=1) / len(values) ** 0.5)
+    return float(outcome.mean_and_error(list(values))[1])
 
 
 def difference(values: np.ndarray, others: np.ndarray, digits: int = 2) -> str:
@@ -219,9 +219,7 @@ def markdown(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
       |---|---|
       | 1 | 2 |
     """
-    lines = [header, *rows]
-    first, *others = ["| " + " | ".join(line) + " |" for line in lines]
-    return "\n".join([first, "|" + "---|" * len(header), *others])
+    return Table(header, rows).as_markdown()
 
 
 def report(folder: pathlib.Path, tables: Mapping[str, str]) -> None:

@@ -80,7 +80,7 @@ def test_a_tiny_sweep_needs_only_a_workdir(recipe, wheel, python, options):
     options["env"]["TFDS_DATA_DIR"] = str(options["cwd"] / "absent")
     flags = f"--config={papers.tiny(recipe)}", "--workdir=w"
     said = output_of(python.parent / "jaxdec", "sweep", *flags, **options)
-    assert "consensus" in said
+    assert "test loss" in said
     assert ("synthetic" in said) == ("wmt14" in recipe)
     rows = list(map(json.loads, (options["cwd"] / "w/results.jsonl").read_text().splitlines()))
     assert len(rows) == papers.METHODS[recipe]

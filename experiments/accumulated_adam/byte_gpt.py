@@ -8,7 +8,8 @@ from ml_collections import ConfigDict
 
 from configs import default
 from experiments.stdlib_gpt import run as stdlib_gpt
-from experiments.study import Cell, Outcome, Study, bits, difference, markdown, mean_and_error
+from experiments.study import Cell, Study, bits, difference, markdown, mean_and_error
+from jaxdec.studies.tuning import Row
 
 
 def by_rule(nodes: int) -> float:
@@ -73,12 +74,12 @@ CELLS |= {
         ("decentralized", _plain | {"nodes": max(WINDOWS)}),
     )
 }
-study = Study(pathlib.Path(__file__).parent / "gpt", get_config, CELLS, score="eval/loss")
+study = Study(pathlib.Path(__file__).parent / "gpt", get_config, CELLS)
 
 
-def cell(outcome: Outcome) -> str:
+def cell(outcome: Row) -> str:
     """Formats a table entry. † marks a best learning rate at the edge of the grid."""
-    return mean_and_error(bits(outcome), 3) + "†" * outcome.at_edge
+    return mean_and_error(bits(outcome), 3) + "†" * len(outcome.edges)
 
 
 def nodes_table() -> str:

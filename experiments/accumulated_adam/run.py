@@ -83,9 +83,7 @@ study = Study(
     HERE,
     small_batches.get_config,
     {str(setting): setting.cell for setting in SETTINGS},
-    score="valid/loss",
     seeds=range(5),
-    outward=True,
 )
 STUDIES = (byte_gpt.study,)
 

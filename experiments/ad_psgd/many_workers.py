@@ -13,9 +13,11 @@ from matplotlib.figure import Figure
 from ml_collections import ConfigDict
 
 from experiments.ad_psgd import run
-from experiments.study import Cell, Outcome, Study, difference, markdown, mean_and_error, report
+from experiments.study import Cell, Study, difference, markdown, mean_and_error, report
 from jaxdec.errors import TrainingDivergedError
 from jaxdec.loop.run_context import keep_compiled
+from jaxdec.studies.outcome import RATE
+from jaxdec.studies.tuning import Row
 
 GPUS, PER_HOST, EPOCHS, BYTES = 128, 4, 10, 102.2e6
 PAPER = run.METHODS["AD-PSGD"] | {"topology.name": "odd_hops"}
@@ -62,8 +64,6 @@ training = Study(
     run.HERE,
     get_config,
     {f"{method}, {ms} ms": _cell(method, ms) for method, ms in CASES},
-    tuning={"data.validation_split": 1 / 6},
-    outward=True,
 )
 
 
@@ -77,26 +77,26 @@ def train(config: ConfigDict) -> dict[str, Any]:
     return {name: line[name] for name in kept if name in line}
 
 
-def _averages(outcome: Outcome) -> np.ndarray:
+def _averages(outcome: Row) -> np.ndarray:
     return 2 * outcome.values("exchanges") / outcome.values("nodes") / outcome.values("steps")
 
 
-def _seconds_to(target: float, outcome: Outcome) -> str:
-    curves = (line["curve"] for line in outcome.lines)
+def _seconds_to(target: float, outcome: Row) -> str:
+    curves = (line["curve"] for line in [each.summary for each in outcome.runs])
     reached = [next((s for s, accuracy in each if accuracy >= target), None) for each in curves]
     if None in reached:
         return f"{len(reached) - reached.count(None)} of {len(reached)} runs"
     return mean_and_error(np.array(reached), 1)
 
 
-def _learned(outcomes: dict[str, Outcome], method: str, ms: int) -> list[str]:
+def _learned(outcomes: dict[str, Row], method: str, ms: int) -> list[str]:
     """Returns the averages per step, the rate, the accuracy, and its difference from all-reduce."""
     outcome = outcomes[f"{method}, {ms} ms"]
     accuracy = 100 * outcome.values("eval/accuracy")
     theirs = 100 * outcomes[f"all-reduce, {MILLISECONDS[0]} ms"].values("eval/accuracy")
     return [
-        f"{_averages(outcome).mean():.2f}" if "exchanges" in outcome.lines[0] else "",
-        f"{outcome.rate:g}" + "†" * outcome.at_edge,
+        f"{_averages(outcome).mean():.2f}" if "exchanges" in outcome.runs[0].summary else "",
+        f"{outcome.settings[RATE]:g}" + "†" * len(outcome.edges),
         mean_and_error(accuracy),
         "" if method.startswith("all-reduce") else difference(accuracy, theirs),
     ]
@@ -141,7 +141,12 @@ def plot() -> Figure:
     left.set_xticks([0.1, 0.2, 0.5, 1], ["0.1", "0.2", "0.5", "1"])
     for axes, ms in zip(panels, MILLISECONDS, strict=True):
         for method in METHODS:
-            curves = np.array([line["curve"] for line in outcomes[f"{method}, {ms} ms"].lines])
+            curves = np.array(
+                [
+                    line["curve"]
+                    for line in [each.summary for each in outcomes[f"{method}, {ms} ms"].runs]
+                ]
+            )
             seconds, accuracy = curves.mean(axis=0).T
             axes.plot(seconds, 100 * accuracy, label=method.replace("`", ""))
         axes.set(xscale="log", xlabel="virtual seconds", title=f"steps of {ms} ms")

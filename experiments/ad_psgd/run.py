@@ -20,7 +20,6 @@ from rich.progress import track
 from configs import default
 from experiments.study import (
     Cell,
-    Outcome,
     Results,
     Study,
     difference,
@@ -31,6 +30,8 @@ from experiments.study import (
 )
 from jaxdec.engines.simulator.timing import timed
 from jaxdec.loop.run_context import keep_compiled
+from jaxdec.studies.outcome import RATE
+from jaxdec.studies.tuning import Row
 from jaxdec.trainer.trainer import simulate
 
 HERE = pathlib.Path(__file__).parent
@@ -263,14 +264,16 @@ def _seconds_to_target(line: dict[str, Any]) -> float:
     return next((s for s, accuracy in line["curve"] if accuracy >= TARGET), float("inf"))
 
 
-def _trained(outcomes: dict[str, Outcome], method: str, condition: str) -> list[str]:
+def _trained(outcomes: dict[str, Row], method: str, condition: str) -> list[str]:
     outcome = outcomes[f"{condition}: {method}"]
     accuracy = 100 * outcome.values("eval/accuracy")
     theirs = 100 * outcomes[f"{condition}: all-reduce"].values("eval/accuracy")
-    reached = np.array([_seconds_to_target(line) for line in outcome.lines])
+    reached = np.array(
+        [_seconds_to_target(line) for line in [each.summary for each in outcome.runs]]
+    )
     scale = "/8" * (method == "parameter server")
     return [
-        f"{outcome.rate / _scale(method):g}{scale}" + "†" * outcome.at_edge,
+        f"{outcome.settings[RATE] / _scale(method):g}{scale}" + "†" * len(outcome.edges),
         mean_and_error(accuracy),
         "" if method == "all-reduce" else difference(accuracy, theirs),
         mean_and_error(outcome.values("virtual_seconds"), 1),
@@ -292,7 +295,7 @@ def plot() -> Figure:
         }
         speed.plot(list(rates), list(rates.values()), marker="o", markersize=4, **style)
         for axes, condition in zip(panels, CONDITIONS, strict=True):
-            lines = trained[f"{condition}: {method}"].lines
+            lines = [each.summary for each in trained[f"{condition}: {method}"].runs]
             curves = np.array([line["curve"] for line in lines])
             seconds, accuracy = curves.mean(axis=0).T
             axes.plot(seconds, 100 * accuracy, marker=".", **style)

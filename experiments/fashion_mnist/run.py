@@ -13,7 +13,9 @@ from matplotlib.figure import Figure
 from ml_collections import ConfigDict
 
 from configs import default, fashion_mnist
-from experiments.study import Cell, Outcome, Study, markdown, mean_and_error, plot_means, report
+from experiments.study import Cell, Study, markdown, mean_and_error, plot_means, report
+from jaxdec.studies.outcome import RATE
+from jaxdec.studies.tuning import Row
 
 HERE = pathlib.Path(__file__).parent
 
@@ -34,8 +36,6 @@ cnn = Study(
         "accumulated Adam, one-peer exponential": Cell({}, CNN_RATES),
         "allreduce Adam": Cell(default.ALLREDUCE_ADAM, CNN_RATES),
     },
-    tuning={"data.validation_split": 1 / 6},
-    outward=True,
 )
 
 MLP = {
@@ -80,8 +80,8 @@ unequal = Study(
 STUDIES = (cnn, unequal)
 
 
-def _score(outcome: Outcome) -> str:
-    return mean_and_error(100 * outcome.values("eval/accuracy")) + "†" * outcome.at_edge
+def _score(outcome: Row) -> str:
+    return mean_and_error(100 * outcome.values("eval/accuracy")) + "†" * len(outcome.edges)
 
 
 def tables() -> dict[str, str]:
@@ -92,7 +92,7 @@ def tables() -> dict[str, str]:
             name,
             _score(outcome),
             mean_and_error(outcome.values("eval/loss"), 4),
-            f"{outcome.rate:g}",
+            f"{outcome.settings[RATE]:g}",
         ]
         for name, outcome in of_cnn.items()
     ]

@@ -15,7 +15,6 @@ from ml_collections import ConfigDict
 from configs import default
 from experiments.study import (
     Cell,
-    Outcome,
     Study,
     difference,
     markdown,
@@ -23,6 +22,8 @@ from experiments.study import (
     plot_means,
     report,
 )
+from jaxdec.studies.outcome import RATE
+from jaxdec.studies.tuning import Row
 
 HERE = pathlib.Path(__file__).parent
 IMAGES, EPOCHS = 60_000, 8
@@ -78,7 +79,6 @@ study = Study(
         )
     },
     seeds=range(5),
-    outward=True,
 )
 
 # DecentLaM's two forms of momentum, which differ while the learning rate changes.
@@ -96,13 +96,12 @@ with_drops = Study(
     HERE,
     get_config,
     {f"{form} {split}": _cell_with_drops(form, split) for split in SPLITS for form in FORMS},
-    outward=True,
 )
 STUDIES = (with_drops, study)
 
 
-def _score(outcome: Outcome) -> str:
-    return mean_and_error(100 * outcome.values("eval/accuracy")) + "†" * outcome.at_edge
+def _score(outcome: Row) -> str:
+    return mean_and_error(100 * outcome.values("eval/accuracy")) + "†" * len(outcome.edges)
 
 
 def tables() -> dict[str, str]:
@@ -136,7 +135,7 @@ def _table_of_forms() -> str:
     for split in SPLITS:
         both = [outcomes[f"{form} {split}"] for form in FORMS]
         plain, rescaled = (100 * each.values("eval/accuracy") for each in both)
-        scores = (f"{_score(each)} at {each.rate:g}" for each in both)
+        scores = (f"{_score(each)} at {each.settings[RATE]:g}" for each in both)
         rows.append([split, *scores, difference(rescaled, plain)])
     return markdown(["data", "default", "`rescale_momentum=True`", "difference"], rows)
 

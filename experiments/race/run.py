@@ -32,7 +32,7 @@ LAYOUTS = {
 def settings(method: str) -> dict[str, Any]:
     """Returns the tuned settings, and the steps that the study of tokens predicts for the loss."""
     results, cell = study.Results(tokens.HERE), tokens.Cell(tokens.BASE, LAYOUTS[method])
-    rate, b1 = cell.best(results)
+    rate, b1 = cell.best
     steps = round(STEPS * tokens.costs(cell, results).mean())
     wire_dtype = tokens.LAYOUTS[cell.layout].get("wire_dtype")
     return {"wire_dtype": wire_dtype, "steps": steps, "rate": rate, "b1": b1}

@@ -45,7 +45,6 @@ wires = Study(
         wire or "float32": Cell(default.DECENTRALIZED_ADAM | {"wire_dtype": wire}, (1.6e-2,))
         for wire in (None, "bfloat16", "int8")
     },
-    score="eval/loss",
 )
 STUDIES = (wires,)
 

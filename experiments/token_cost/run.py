@@ -103,12 +103,12 @@ class Scale(NamedTuple):
     fields: dict[str, Any]
     steps: int
     tunes: str  # The field that is tuned beside the learning rate.
-    starts: dict[str, Setting]  # Where the search of each tuned layout starts.
+    tuned: dict[str, Setting]  # The settings that each tuned layout has chosen. See the README.
     others: list[str]  # The layouts that are not tuned.
     shorter: tuple[float, ...] = (0.7, 0.5)  # The further lengths of all-reduce.
     seeds: tuple[int, ...] = SEEDS
     config: str = "gpt.py"
-    searches: bool = True  # Otherwise the layouts keep the settings of `starts`.
+    was_searched: bool = True  # Otherwise `tuned` was taken from another scale.
     layouts: dict[str, dict[str, Any]] = LAYOUTS
     folder: pathlib.Path = HERE  # The runs of one folder are from the same machine.
 
@@ -123,14 +123,14 @@ SCALES = {
         {"model.width": 136, "algorithm.b1": 0.9},
         4800,
         "algorithm.weight_decay",
-        {ALL_REDUCE: (0.004, 0.1)},
+        {ALL_REDUCE: (0.004, 0.03)},
         [untuned(nodes, x) for nodes in (4, 16) for x in OPTIONS],
     ),
     SHORT: Scale(
         {"model.width": 64, "algorithm.b1": 0.9},
         1200,
         "algorithm.weight_decay",
-        {ALL_REDUCE: (0.01, 0.1)},
+        {ALL_REDUCE: (0.01, 0.01)},
         [untuned(4, MOMENTUM), untuned(16, MOMENTUM), *(untuned(64, x) for x in OPTIONS)],
         (0.7, 0.5, 0.25),
         SEEDS[:1],
@@ -139,7 +139,7 @@ SCALES = {
         {"model.width": 64, "algorithm.b1": 0.9, "batch_size": 512},
         600,
         "algorithm.weight_decay",
-        {ALL_REDUCE: (0.016, 0.1)},
+        {ALL_REDUCE: (0.016, 0.3)},
         [untuned(16, x) for x in OPTIONS],
         seeds=SEEDS[:1],
     ),
@@ -152,13 +152,13 @@ SCALES = {
         (0.6,),
         SEEDS[:1],
         config="built_in.py",
-        searches=False,
+        was_searched=False,
     ),
     BASE: Scale(
         {"model.width": 64},
         1200,
         "algorithm.b1",
-        {ALL_REDUCE: (0.01, 0.8)} | dict.fromkeys((PAPER, FOUR, SIXTEEN), (0.016, 0.8)),
+        {ALL_REDUCE: (0.01, 0.8), PAPER: (0.01, 0.6), FOUR: (0.016, 0.8), SIXTEEN: (0.016, 0.9)},
         [FOUR_INT2, FOUR_INT4, SIXTEEN_INT4],
         (0.7, 0.5, 0.35),
     ),
@@ -179,10 +179,10 @@ def with_delay(title: str) -> str:
 
 SCALES |= {
     with_delay(title): SCALES[title]._replace(
-        starts={ALL_REDUCE: tuned},
+        tuned={ALL_REDUCE: tuned},
         others=list(map(delayed, nodes)),
         shorter=SCALES[title].shorter[:1],
-        searches=False,
+        was_searched=False,
         folder=HERE / "delayed",
     )
     for title, tuned, nodes in (
@@ -194,6 +194,7 @@ SCALES |= {
 }
 MUON = "61,440 parameters, 1,200 steps of Muon"
 SCALES[MUON] = SCALES[SHORT]._replace(
+    tuned={ALL_REDUCE: (0.01, 0.1)},
     others=[MUON_GOSSIP, delayed(16)],
     shorter=(0.7, 0.5),
     config="muon.py",
@@ -212,7 +213,7 @@ class Cell(NamedTuple):
     @property
     def is_tuned(self) -> bool:
         scale = SCALES[self.scale]
-        return scale.searches and self.length == 1 and self.layout in scale.starts
+        return scale.was_searched and self.length == 1 and self.layout in scale.tuned
 
     @property
     def grid(self) -> tuple[float, ...]:
@@ -225,42 +226,27 @@ class Cell(NamedTuple):
         tuned = dict(zip(("algorithm.learning_rate", scale.tunes), setting, strict=True))
         return scale.layouts[self.layout] | size | tuned | {"seed": seed}
 
-    def tried(self, results: Results) -> dict[Setting, float]:
-        """Returns the loss of each setting on the tuning seed."""
-        runs = {(rate, x): self.at((rate, x), TUNING_SEED) for rate in RATES for x in self.grid}
-        return {x: results.line(run)["eval/loss"] for x, run in runs.items() if run in results}
+    def tried(self, results: Results) -> int:
+        """Returns how many settings were compared on the tuning seed."""
+        return sum(self.at((rate, x), TUNING_SEED) in results for rate in RATES for x in self.grid)
 
-    def best(self, results: Results) -> Setting:
-        """Returns the best setting so far. Shorter runs have that of the full length."""
+    @property
+    def best(self) -> Setting:
+        """The chosen setting. Shorter runs have that of the full length."""
         layout = self.layout if self.is_tuned else TUNED_AS.get(self.layout, ALL_REDUCE)
-        tried = Cell(self.scale, layout).tried(results)
-        return min(tried, key=tried.__getitem__, default=SCALES[self.scale].starts[layout])
+        return SCALES[self.scale].tuned[layout]
 
-    def to_try(self, results: Results) -> list[dict[str, Any]]:
-        """Returns the next runs of a search that ends when no neighbour in the grid is better."""
-        rate, other = self.best(results)
-        others = _near(self.grid, other)
-        for line in [(x, other) for x in _near(RATES, rate)], [(rate, x) for x in others]:
-            if missing := [x for x in line if x not in self.tried(results)]:
-                return [self.at(x, TUNING_SEED) for x in missing]
-        return []
-
-    def reported(self, results: Results) -> list[dict[str, Any]]:
+    def reported(self) -> list[dict[str, Any]]:
         seeds = SEEDS[:1] if self.layout.endswith(UNCHANGED) else SCALES[self.scale].seeds
-        return [self.at(self.best(results), seed) for seed in seeds]
+        return [self.at(self.best, seed) for seed in seeds]
 
     def losses(self, results: Results) -> np.ndarray:
-        return np.array([results.line(run)["eval/loss"] for run in self.reported(results)])
-
-
-def _near(grid: tuple[float, ...], value: float) -> tuple[float, ...]:
-    index = grid.index(value)
-    return grid[max(0, index - 1) : index + 2]
+        return np.array([results.line(run)["eval/loss"] for run in self.reported()])
 
 
 def cells(scale: str) -> list[Cell]:
     shorter = [Cell(scale, ALL_REDUCE, length) for length in SCALES[scale].shorter]
-    first, *others = (Cell(scale, layout) for layout in SCALES[scale].starts)
+    first, *others = (Cell(scale, layout) for layout in SCALES[scale].tuned)
     return [first, *shorter, *others, *(Cell(scale, x) for x in SCALES[scale].others)]
 
 
@@ -301,9 +287,9 @@ def _row(cell: Cell, results: Results) -> list[str]:
         cost += " (extrapolated)"
     if not cell.is_tuned:
         return [cell.layout, loss, cost, ""]
-    rate, other = cell.best(results)
+    rate, other = cell.best
     edge = "" if rate in RATES[1:-1] and other in cell.grid[1:-1] else ", at the edge of the grid"
-    return [cell.layout, loss, cost, f"{rate}, {other} (best of {len(cell.tried(results))}{edge})"]
+    return [cell.layout, loss, cost, f"{rate}, {other} (best of {cell.tried(results)}{edge})"]
 
 
 def tables() -> dict[str, str]:
@@ -373,12 +359,8 @@ def plot() -> Figure:
 
 
 def measure(title: str) -> None:
-    """Tunes and trains what is missing at a scale."""
-    scale = SCALES[title]
-    tuned = [cell for cell in cells(title) if cell.is_tuned]
-    while runs := [run for cell in tuned for run in cell.to_try(Results(scale.folder))]:
-        train(runs, scale)
-    train([run for cell in cells(title) for run in cell.reported(Results(scale.folder))], scale)
+    """Trains what is missing at a scale."""
+    train([run for cell in cells(title) for run in cell.reported()], SCALES[title])
 
 
 def main() -> None:

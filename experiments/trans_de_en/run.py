@@ -12,6 +12,7 @@ from ml_collections import ConfigDict
 
 from configs import default, trans_de_en
 from experiments.study import Cell, Study, difference, markdown, mean_and_error, report
+from jaxdec.studies.outcome import RATE
 
 HERE = pathlib.Path(__file__).parent
 RATES = (2e-3, 4e-3, 8e-3)
@@ -34,7 +35,6 @@ study = Study(
         "decentralized Adam": Cell(default.DECENTRALIZED_ADAM, RATES),
         "accumulated Adam": Cell({}, RATES),
     },
-    score="eval/loss",
 )
 STUDIES = (study,)
 
@@ -50,7 +50,7 @@ def tables() -> dict[str, str]:
             mean_and_error(outcome.values("eval/bleu")),
             "–" if name == first else difference(outcome.values("eval/bleu"), base),
             mean_and_error(outcome.values("eval/loss"), 3),
-            f"{outcome.rate:g}" + "†" * outcome.at_edge,
+            f"{outcome.settings[RATE]:g}" + "†" * len(outcome.edges),
         ]
         for name, outcome in outcomes.items()
     ]

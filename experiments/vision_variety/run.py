@@ -61,7 +61,7 @@ def tables() -> dict[str, str]:
     for model in MODELS:
         found = {method: outcomes[f"{model} {method}"] for method in METHODS}
         scores = {method: 100 * x.values("eval/accuracy") for method, x in found.items()}
-        cells = [mean_and_error(scores[method]) + "†" * x.at_edge for method, x in found.items()]
+        cells = [mean_and_error(scores[method]) + "†" * len(x.edges) for method, x in found.items()]
         gaps = [difference(scores[method], scores["DmSGD"]) for method in ("PmSGD", "DecentLaM")]
         rows.append([model, *cells, *gaps])
     return {"tasks": markdown(["task", *METHODS, "PmSGD − DmSGD", "DecentLaM − DmSGD"], rows)}

@@ -28,6 +28,7 @@ from experiments.study import (
 )
 from jaxdec.data.vision import fashion_mnist
 from jaxdec.data.vision.fashion_mnist_files import read_idx
+from jaxdec.studies.outcome import RATE
 
 HERE = pathlib.Path(__file__).parent
 METHODS = {"SWIFT": "wait_free", "AD-PSGD": "ad_psgd"}
@@ -45,8 +46,6 @@ study = Study(
         for condition, factor in CONDITIONS.items()
         for name, method in METHODS.items()
     },
-    score="seconds_to_loss",
-    outward=True,
 )
 
 
@@ -118,7 +117,7 @@ def tables() -> dict[str, str]:
             seconds = outcome.values("seconds_to_loss")
             rows.append(
                 [
-                    *(condition, name, f"{outcome.rate:g}" + "†" * outcome.at_edge),
+                    *(condition, name, f"{outcome.settings[RATE]:g}" + "†" * len(outcome.edges)),
                     mean_and_error(seconds, 1),
                     ", ".join(f"{each:.1f}" for each in seconds),
                     difference(seconds, theirs, 1) if name == "SWIFT" else "",

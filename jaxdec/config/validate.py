@@ -92,12 +92,6 @@ def check_data(config: ConfigDict, dataset: UserData) -> None:
 
     For example, non-IID partitioning needs class labels.
     """
-    if config.data.validation_split is not None:
-        raise ConfigError(
-            f"config.data.validation_split={config.data.validation_split} only applies to "
-            "built-in datasets; set it to None and pass your validation data as the argument "
-            "`test`"
-        )
     if config.data.pack is not None:
         errors.warn(
             f"config.data.pack={config.data.pack} only packs built-in datasets, and not the data "

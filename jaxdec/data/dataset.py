@@ -9,7 +9,7 @@ import jax
 import numpy as np
 
 from jaxdec.data import prefetch, ranges, seeding
-from jaxdec.errors import DataError
+from jaxdec.errors import ConfigError, DataError
 
 Batch = dict[str, Any]  # "inputs" and "labels": pytrees of arrays [examples, ...]
 
@@ -75,13 +75,7 @@ class Dataset:
         (1150, 287)
         """
         count = len(self.train)
-        held = int(share * count)
-        if not 0 < held < count:
-            raise ValueError(
-                f"data.validation_split={share} holds out {held} of {count} training examples; "
-                "set it to a fraction between 0 and 1, such as 0.1"
-            )
-        train, test = np.split(np.arange(count), [count - held])
+        train, test = np.split(np.arange(count), [last_share(count, share)])
         as_test = getattr(self.train, "as_test", self.train)  # Training crops may be smaller.
         return dataclasses.replace(
             self, train=Subset(self.train, train), test=Subset(as_test, test)
@@ -104,6 +98,17 @@ class Dataset:
         """
         del accumulate
         return NodeBatches(self.train, parts, batch_size, seed, steps, nodes)
+
+
+def last_share(count: int, share: float) -> int:
+    """Returns the index at which the validation split of `count` training examples begins."""
+    held = int(share * count)
+    if not 0 < held < count:
+        raise ConfigError(
+            f"data.validation_split={share} holds out {held} of {count} training examples; "
+            "set it to a fraction between 0 and 1, such as 0.1"
+        )
+    return count - held
 
 
 class Batches(Protocol):

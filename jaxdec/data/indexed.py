@@ -13,7 +13,7 @@ from etils import epy
 
 from jaxdec._typing import PyTree
 from jaxdec.data import copies, labels, partition, prefetch
-from jaxdec.data.dataset import ENDLESS, Batch, Examples, in_whole
+from jaxdec.data.dataset import ENDLESS, Batch, Dataset, Examples, in_whole, last_share
 from jaxdec.data.generators import Generators
 from jaxdec.data.normalize import (
     Normalizer,
@@ -83,6 +83,15 @@ class Arrays:
         self._normalizer.check_integers(jax.tree.map(merged, batch), self._name)
         return batch
 
+    def part(self, start: int, stop: int) -> "Arrays":
+        """Returns a range of the examples, without copying them."""
+        part = Arrays(
+            jax.tree.map(lambda x: x[start:stop], self.tree), self._name, self._normalizer
+        )
+        if self.labels is not None:  # They may be text, which the tree lacks.
+            part.labels = self.labels[start:stop]
+        return part
+
 
 def merged(x: np.ndarray) -> np.ndarray:
     """Merges the axes of nodes and examples."""
@@ -143,6 +152,15 @@ class Indexed:
     def __reduce__(self) -> tuple[Any, ...]:
         return _InWorker, (self._unread, self._name)  # Locks and normalizers stay in their process.
 
+    def part(self, start: int, stop: int) -> "Indexed":
+        """Returns a range of the examples."""
+        whole = self._unread
+        can_slice = self.redraws or type(whole) is list
+        source = whole[start:stop] if can_slice else _Range(whole, range(start, stop))
+        part = Indexed(source, self._name, self._normalizer, has_workers=self.source is not whole)
+        part.is_thread_safe, part._reading = self.is_thread_safe, self._reading
+        return part
+
     def take(self, indices: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
         return self.checked(self.read(indices, rng))
 
@@ -197,6 +215,19 @@ class Indexed:
             )
 
 
+class _Range:
+    """Some items of an indexable source."""
+
+    def __init__(self, source: Any, indices: range):
+        self._source, self._indices = source, indices
+
+    def __len__(self) -> int:
+        return len(self._indices)
+
+    def __getitem__(self, index: int) -> Any:
+        return self._source[self._indices[index]]
+
+
 class _InWorker(Indexed):
     """An `Indexed` in a worker process, which seeds the source's generators for each example.
 
@@ -242,6 +273,15 @@ def examples(
         f"{name}={type(source).__name__} is not a data source; pass a dict of arrays, an object "
         "with __len__ and __getitem__, or an iterator of batches"
     )
+
+
+def with_validation(train: Any, share: float) -> tuple[Any, Any]:
+    """Divides a result of `examples` into training examples and the last `share` of them."""
+    if isinstance(train, Arrays | Indexed):
+        first = last_share(len(train), share)
+        return train.part(0, first), train.part(first, len(train))
+    divided = Dataset(train, train, (), 0).with_validation(share)
+    return divided.train, divided.test
 
 
 def check_partition(name: str, train: Any) -> None:

@@ -20,7 +20,15 @@ from jaxdec.data.dataset import (
     StepsPlan,
     prefetched,
 )
-from jaxdec.data.indexed import Arrays, Indexed, InOrder, examples, known_length, merged
+from jaxdec.data.indexed import (
+    Arrays,
+    Indexed,
+    InOrder,
+    examples,
+    known_length,
+    merged,
+    with_validation,
+)
 from jaxdec.data.normalize import Normalizer, format_shapes, leading_sizes
 from jaxdec.data.shards import Shards
 from jaxdec.data.streams import Stream, StreamBatches
@@ -181,6 +189,7 @@ class UserData:
       nodes: the number of nodes over which the result of `split_by` is divided.
       has_workers: whether worker processes will read the sources.
       trains: whether a run will train on the data. Otherwise items that look like batches pass.
+      validation_split: the fraction at the end of `train` that is held out, to replace `test`.
 
     Attributes:
       train: the training examples, or None for an iterator or `each_node`.
@@ -201,6 +210,7 @@ class UserData:
         *,
         has_workers: bool = False,
         trains: bool = True,
+        validation_split: float | None = None,
     ):
         self._has_workers, self._trains = has_workers, trains
         self._nodes = nodes
@@ -221,7 +231,15 @@ class UserData:
             self.train = self._examples(train, "train", batch_size)
             if self.train is None:
                 self._stream = Stream(train, "train", batch_size, self.normalizer)
-        self.add_test(test)
+        if validation_split is None:
+            self.add_test(test)
+        elif self.train is None:
+            raise ConfigError(
+                f"config.data.validation_split={validation_split} cannot divide train, which is an "
+                "iterator or is already split over the nodes; pass arrays or an indexable dataset"
+            )
+        else:
+            self.train, self.test_sets[""] = with_validation(self.train, validation_split)
 
     @property
     def test(self) -> Examples | list[Batch] | None:

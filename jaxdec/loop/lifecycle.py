@@ -15,7 +15,7 @@ from jaxdec.config import factories, ignored, stable_graphs
 from jaxdec.config.settings import Settings
 from jaxdec.console import screen
 from jaxdec.errors import ConfigError, warn, warn_on_failure
-from jaxdec.loop import divergence, idle_devices, introduction, tuning_checks
+from jaxdec.loop import divergence, idle_devices, introduction, messages, tuning_checks
 from jaxdec.loop.callbacks import Callback
 from jaxdec.loop.data_order import DataOrder
 from jaxdec.loop.reporting import wandb_board
@@ -282,7 +282,10 @@ def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
         _warn_if_never_exchanged(settings, store.summary["steps"])
     if folder is not None and not log.quiet:
         best.finish(folder)
+        messages.save(run.program, folder)
         workdir.write_json(folder / "summary.json", with_null(store.summary))
+        if not run.draws_plots:
+            return
         with warn_on_failure("plotting"):  # Even the import fails if $MPLBACKEND is unknown.
             from jaxdec.loop.reporting import plots
 

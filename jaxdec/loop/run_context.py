@@ -32,6 +32,7 @@ from jaxdec.xla import cache
 DATA_SECONDS = 2.0  # After SIGTERM, a run waits this long for its next batch.
 JAX_MIN_COMPILE_SECONDS = 1.0  # By default, JAX caches only programs that took this long.
 _ALWAYS_FROZEN = 1000  # Python 3.12 counts a few hundred of its own objects as frozen.
+_has_frozen = threading.Event()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -144,13 +145,15 @@ def no_gc_of_existing_objects() -> Iterator[None]:
       >>> frozen > 0, gc.get_freeze_count()
       (True, 0)
     """
-    if gc.get_freeze_count() > _ALWAYS_FROZEN:
+    if _has_frozen.is_set() or gc.get_freeze_count() > _ALWAYS_FROZEN:  # Counting is slow.
         yield
         return
     gc.freeze()
+    _has_frozen.set()
     try:
         yield
     finally:
+        _has_frozen.clear()
         gc.unfreeze()
 
 

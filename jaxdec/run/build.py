@@ -429,6 +429,7 @@ def _task_and_data(
             config.nodes,
             has_workers=bool(config.data.workers),
             trains=trains,
+            validation_split=config.data.validation_split,
         )
     validate.check_data(config, own)
     return task, own, factories.make_partition(config, own)

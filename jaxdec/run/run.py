@@ -30,6 +30,7 @@ class Run:
       data: The training and test data.
       rebuild: Builds the same task and optimizer for another config.
       like: A run with the same code and another seed, whose traced functions this one uses.
+      draws_plots: Whether the finished run saves plots in its workdir.
     """
 
     config: ConfigDict
@@ -38,6 +39,7 @@ class Run:
     data: RunData
     rebuild: Callable[..., "Run"]
     like: "Run | None" = dataclasses.field(default=None, repr=False)
+    draws_plots: bool = True
 
     @property
     def settings(self) -> Settings:

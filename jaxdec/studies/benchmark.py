@@ -1,5 +1,6 @@
 """`jaxdec.benchmark`, which tunes and trains methods on two fixed problems with non-IID data."""
 
+import dataclasses
 import functools
 import warnings
 from collections.abc import Callable, Mapping
@@ -11,8 +12,9 @@ import optax
 
 from jaxdec import data, errors, models
 from jaxdec.data.sources import each_node
-from jaxdec.studies import rates
+from jaxdec.studies import rates, tuning
 from jaxdec.studies.comparison import Comparison
+from jaxdec.studies.outcome import RATE, Outcome
 from jaxdec.studies.training import compare
 
 NODES = 8
@@ -53,34 +55,39 @@ def benchmark(problem: str, methods: Mapping[str, Mapping[str, Any]]) -> Compari
     ):
         raise errors.ConfigError(f"{methods=} must be a dict like {{'dsgd': {{}}}}")
     shared = PROBLEMS[problem]() | {"nodes": NODES, "topology": "ring", "lift": "simulate"}
-    steps, study = shared["steps"], Comparison({})
+    steps, outcomes, results = shared["steps"], {}, {}
     for name, arguments in methods.items():
         variants = {name: {"optimizer": name, **arguments}}
         train = functools.partial(
             compare, **shared, variants=variants, log_every=steps // 10, verbose=False
         )
         tune = functools.partial(train, seeds=[TUNING_SEED], test=None, eval_every=steps)
-        best, study.tuning[name] = _best_rate(name, tune)
+        tried = _grown_grid(name, tune)
+        best = tuning.rows(name, tried)[name].best[RATE]
         tuned = train(learning_rates=[best], seeds=SEEDS, validation=None, eval_every=steps // 10)
-        study.outcomes |= tuned.outcomes
-        study.results |= tuned.results
-    return study
+        outcomes[name], results[name] = [*tried, *tuned.outcomes[name]], tuned.results[name]
+    return Comparison(outcomes, results)
 
 
-def _best_rate(name: str, train: Callable[..., Comparison]) -> tuple[float, dict[float, float]]:
-    """Returns the best learning rate of a method, and the validation loss of each rate tried."""
+def _grown_grid(name: str, train: Callable[..., Comparison]) -> list[Outcome]:
+    """Returns the tuning runs of a method, at ever more rates until the best lies inside."""
     grid = [FIRST_RATES[1] * 2.0**power for power in range(-MAX_RATES, MAX_RATES + 1)]
-    losses: dict[float, float] = {}
-    while len(losses) < MAX_RATES and (more := rates.to_try(grid, losses, stride=3)):
+    runs: list[Outcome] = []
+    more = rates.to_try(grid)
+    while more and len(runs) < MAX_RATES:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "the best learning rate|variant .* diverged")
-            losses = dict(sorted((losses | train(learning_rates=more).tuning[name]).items()))
-    if rates.is_at_edge(losses):
+            new = train(learning_rates=more).runs[name]
+        runs += [dataclasses.replace(run, only_tunes=True) for run in new]
+        runs.sort(key=lambda run: run.settings[RATE])
+        row = tuning.rows(name, runs)[name]
+        more = rates.to_try(grid, [run.settings[RATE] for run in runs], row.best[RATE], stride=3)
+    if row.edges:
         errors.warn(
-            f"the best learning rate of {name!r}, {rates.best(losses):g}, is still at the edge of "
-            f"a grid of {len(losses)} rates; check that the method converges"
+            f"the best learning rate of {name!r}, {row.best[RATE]:g}, is still at the edge of "
+            f"a grid of {len(runs)} rates; check that the method converges"
         )
-    return rates.best(losses), losses
+    return runs
 
 
 def least_squares() -> dict[str, Any]:

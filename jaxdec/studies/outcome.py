@@ -1,16 +1,19 @@
 """The metrics of the runs in a comparison, and their statistics over seeds."""
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from ml_collections import ConfigDict
 
+from jaxdec.errors import ConfigError
 from jaxdec.loop.reporting.metrics import with_nan
 
 BYTES = "bytes_sent_per_node"
 SECONDS = "virtual_seconds"
+TRAINING_LOSS = "train/mean_model_loss"
+RATE, SPLIT = "algorithm.learning_rate", "data.validation_split"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -21,15 +24,29 @@ class Outcome:
       config: The run's config.
       history: Each metric as `{step: value}`.
       summary: The run's summary, which is empty unless it finished.
-      learning_rate: The run's learning rate, if `jaxdec.compare` was given `learning_rates` to try.
+      settings: The values that a study has varied, by their config fields, without the seed.
       diverged: The error message if the run diverged.
+      only_tunes: Whether the run has validation data and no test data.
+      messages: What the workdir says about a registered algorithm or graph. See `loop.messages`.
     """
 
     config: ConfigDict
     history: dict[str, dict[int, Any]]
     summary: dict[str, Any]
-    learning_rate: float | None = None
+    settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     diverged: str | None = None
+    only_tunes: bool = False
+    messages: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+
+    @property
+    def seed(self) -> int:
+        """The run's seed."""
+        return self.config.seed
+
+    @property
+    def learning_rate(self) -> float | None:
+        """The run's learning rate, if a study has set it."""
+        return self.settings.get(RATE)
 
     @property
     def steps(self) -> int:
@@ -47,6 +64,21 @@ class Outcome:
         """The bytes that a node sent per step, or NaN before the first evaluation."""
         step = self.steps if BYTES in self.summary else max(self.history.get(BYTES, [1]))
         return self.final(BYTES) / step
+
+    def per_step(self, unit: str) -> float:
+        """Returns the mean number of "steps", "examples" or "tokens" in a step of all nodes."""
+        if unit == "steps":
+            return 1.0
+        size = self.config.get("batch_size", np.nan)
+        speed = self.summary.get("steps_per_second") or self.final("examples_per_second") / size
+        if (count := self.final(f"{unit}_per_second") / speed if speed else 0) > 0:
+            return round(count, 6)
+        if unit == "examples" and size > 0:
+            return size
+        raise ConfigError(
+            f"x={unit!r} cannot be shown, because a run has counted none; use x="
+            f"{'examples' if size > 0 else 'steps'!r}"
+        )
 
     def bytes_at(self, steps: Sequence[int]) -> np.ndarray:
         """Returns the bytes that a node had sent by each of `steps`.

@@ -1,55 +1,124 @@
-"""Notices changes in the user's own Python modules since a run began.
+"""Identifies the code that a sweep's run takes from its config file and the user's modules."""
 
-A workdir's fingerprint runs the loss and the optimizer of a task. It does not cover other code that
-a config file imports, such as a topology, final scores, or an algorithm for a built-in dataset.
-"""
-
+import ast
 import contextlib
 import functools
+import importlib.machinery
 import importlib.util
-import json
 import os
 import sys
 import sysconfig
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 import jaxdec
 from jaxdec import storage
-from jaxdec.config import task
+from jaxdec.config import task, used_code
 from jaxdec.workdir import workdir
 from jaxdec.workdir.checkpoint import is_saved
 
-FILE = "modules.json"
+FILE = "modules.json"  # A digest of each of the user's modules, from when the run began.
+_USED = "used code"  # The key in that file for `used_code.digest`, with these modules.
+_LIBRARIES = (sysconfig.get_path("stdlib") + os.sep, os.path.dirname(jaxdec.__file__) + os.sep)
 
 
-def changed(folder: storage.Path) -> list[str]:
-    """Returns the names of the imported modules that differ from those of a workdir's run.
+class Code:
+    """The user's modules as they are now. Each file is read once."""
 
-    If the run has no checkpoint yet, the modules are recorded instead.
-    """
-    now = _digests()
-    if is_saved(folder):
-        before = json.loads(workdir.read_if_exists(folder / FILE) or "{}")
-        return sorted(name for name in before.keys() & now.keys() if before[name] != now[name])
-    with storage.as_checkpoint_error(f"creating {folder}"):
-        folder.mkdir(parents=True, exist_ok=True)
-    workdir.write_json(folder / FILE, now)
-    return []
+    def __init__(self) -> None:
+        self._imported: dict[str | None, dict[str, str]] = {None: {}}
+
+    def modules(self, fields: Mapping[str, Any]) -> dict[str, str]:
+        """Returns the source of each module that a config's file imports, directly or not."""
+        if (source := fields["task"]["source"]) not in self._imported:
+            self._imported[source] = _imported(source)
+        return self._imported[source]
+
+    def of_config(self, fields: Mapping[str, Any]) -> str | None:
+        """Returns the digest of the code with which a run would train now."""
+        return used_code.digest(fields, self.modules(fields))
+
+    def of_workdir(self, fields: Mapping[str, Any], folder: storage.Path) -> str | None:
+        """Returns the digest of the code with which the run in a workdir began."""
+        before, modules = workdir.read_or_empty(folder / FILE), self.modules(fields)
+        is_same = all(before[x] == _digest(x, modules[x]) for x in modules.keys() & before.keys())
+        return self.of_config(fields) if is_same else before.get(_USED, "unknown")
+
+    def record(self, fields: Mapping[str, Any], folder: storage.Path) -> list[str]:
+        """Notes the modules in the workdir of a run that `of_workdir` has matched, or of a new one.
+
+        Returns the changed modules that no import statement reveals, such as those of `importlib`.
+        """
+        before = workdir.read_or_empty(folder / FILE) if is_saved(folder) else {}
+        known = {name: _digest(name, source) for name, source in self.modules(fields).items()}
+        others = {name: _digest(name, source) for name, source in _loaded() if name not in known}
+        if (now := others | before | known | {_USED: self.of_config(fields)}) != before:
+            with storage.as_checkpoint_error(f"creating {folder}"):
+                folder.mkdir(parents=True, exist_ok=True)
+            workdir.write_json(folder / FILE, now)
+        return sorted(name for name in others if others[name] != now[name])
 
 
-def _digests() -> dict[str, str | None]:
-    """Returns a digest of each imported module that is neither installed nor the main program."""
-    roots = (sysconfig.get_path("stdlib") + os.sep, os.path.dirname(jaxdec.__file__) + os.sep)
-    found = {}
-    for name, module in list(sys.modules.items()):
-        path = str(getattr(module, "__dict__", {}).get("__file__"))
-        is_installed = path.startswith(roots) or f"-packages{os.sep}" in path
-        if path.endswith(".py") and not is_installed and not name.endswith("_main__"):
-            # The file may have been removed or half edited since it was imported.
-            with contextlib.suppress(OSError, SyntaxError), open(path, "rb") as file:
-                found[name] = _digest(name, file.read())
+def _imported(source: str) -> dict[str, str]:
+    found: dict[str, str] = {}
+    unread = [("", source)]  # Sources, and the packages of their relative imports.
+    while unread:
+        for name in set(_import_statements(*unread.pop())) - found.keys():
+            spec = _spec(name)
+            if spec and (text := _own_source(str(spec.origin))) is not None:
+                found[name] = text
+                unread.append((name if spec.submodule_search_locations else _parent(name), text))
     return found
 
 
+def _import_statements(package: str, source: str) -> Iterator[str]:
+    """Yields each name that may be an imported module, and the packages above it."""
+    for node in ast.walk(ast.parse(source)):
+        names = [x.name for x in node.names] if isinstance(node, ast.Import) else []
+        if isinstance(node, ast.ImportFrom):
+            with contextlib.suppress(ImportError):  # Executing the statement reports that.
+                base = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
+                names = [f"{base}.{x.name}" for x in node.names]
+        for name in names:
+            while name:
+                yield name
+                name = _parent(name)
+
+
+def _parent(name: str) -> str:
+    return name.rpartition(".")[0]
+
+
+def _spec(name: str) -> importlib.machinery.ModuleSpec | None:
+    """Finds a module without importing it or its package."""
+    if not _parent(name):
+        if name in sys.modules:
+            return None if name == "__main__" else getattr(sys.modules[name], "__spec__", None)
+        return importlib.util.find_spec(name)
+    places = getattr(_spec(_parent(name)), "submodule_search_locations", None)
+    last = name.rpartition(".")[2]
+    return importlib.machinery.PathFinder.find_spec(last, list(places)) if places else None
+
+
+def _loaded() -> Iterator[tuple[str, str]]:
+    """Yields the name and source of the user's modules in this process, but the main program."""
+    for name, module in list(sys.modules.items()):
+        source = _own_source(str(getattr(module, "__dict__", {}).get("__file__")))
+        if source is not None and not name.endswith("_main__"):
+            yield name, source
+
+
+def _own_source(path: str) -> str | None:
+    """Returns the text of a Python file, unless it is installed."""
+    if f"-packages{os.sep}" in path or path.startswith(_LIBRARIES) or not path.endswith(".py"):
+        return None
+    # The file may have been removed or half edited since it was imported.
+    with contextlib.suppress(OSError, SyntaxError):
+        _digest("", source := task.read(path))
+        return source
+    return None
+
+
 @functools.cache
-def _digest(name: str, content: bytes) -> str | None:
-    return task.label({"file": name, "source": importlib.util.decode_source(content)})
+def _digest(name: str, source: str) -> str | None:
+    return task.label({"file": name, "source": source})

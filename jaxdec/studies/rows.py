@@ -1,7 +1,8 @@
 """Reads and writes results.jsonl, which has the final metrics of each run of a sweep.
 
-A row has the run's "key", "overrides" and "workdir". The workdir may be missing. A row that
-may not be the result of the latest command also has "outdated", which gives the reason.
+A row has the run's "key", "overrides" and "workdir". The workdir may be missing, and so may a
+"label". A row that may not be the result of the latest command also has "outdated", which gives
+the reason.
 """
 
 import json
@@ -60,8 +61,11 @@ def final_metrics(outcome: Outcome, metrics: Sequence[str]) -> Row:
 
 def as_outcome(row: Row) -> Outcome:
     """Returns what a row tells about its run, which is only the metrics of the last step."""
-    history = {name: {row["steps"]: x} for name, x in row.items() if _is_metric(name)}
-    return Outcome(ConfigDict({"steps": row["steps"], "seed": row["seed"]}), history, row)
+    steps, seed = row.get("steps", 0), row.get("seed", row["overrides"].get("seed"))
+    config = ConfigDict({"steps": steps, "seed": seed})
+    if "diverged" in row:
+        return Outcome(config, {}, {}, diverged=row["diverged"])
+    return Outcome(config, {name: {steps: x} for name, x in row.items() if _is_metric(name)}, row)
 
 
 def _is_metric(name: str) -> bool:

@@ -32,11 +32,15 @@ class Request:
     Attributes:
       config: Its config.
       row: Its key, overrides and workdir.
+      code: The user's modules as the command found them.
+      is_scored: Whether a learning rate will be chosen by its mean model's training loss.
       changed: The user's modules that have changed since the run began, once it has started.
     """
 
     config: ConfigDict
     row: rows.Row
+    code: own_modules.Code
+    is_scored: bool = False
     changed: Sequence[str] = ()
 
 
@@ -143,11 +147,13 @@ def _family(
 
         def compare_modules() -> None:
             if request.config.check_workdir:
-                request.changed = own_modules.changed(own)
+                request.changed = request.code.record(request.config, own)
 
         experiment = functools.partial(Experiment, request.config, lift=lift)
         rate = request.config.algorithm.learning_rate
-        return trials.Trial(experiment, own, rate, when_built=compare_modules)
+        return trials.Trial(
+            experiment, own, rate, is_scored=request.is_scored, when_built=compare_modules
+        )
 
     with naming(), silenced():
         example = Experiment(first.config).build(folder=folder / first.row["workdir"])

@@ -7,6 +7,7 @@ import numpy as np
 from jaxdec import topology
 from jaxdec.config.settings import resolve
 from jaxdec.errors import ConfigError
+from jaxdec.loop.messages import without_code
 from jaxdec.planning.audit.targets import rate
 from jaxdec.planning.runtime import local_steps, pairs
 from jaxdec.planning.runtime.profile import ENGINES
@@ -30,11 +31,6 @@ def time_axis(
                 "their virtual time; remove them, or set clock.bandwidth and clock.seconds"
             )
         return {}, "virtual seconds"
-    if (factor := max(run.config.asynchronous.slow_factor for run in others.values())) > 1:
-        raise ConfigError(
-            f"x='seconds' cannot predict the effect of asynchronous.slow_factor={factor}; pass "
-            "clock={...} to compare, or use jaxdec simulate"
-        )
     seconds, label = predict(others, link, compute_seconds)
     return seconds, label if len(others) == len(runs) else f"virtual or {label}"
 
@@ -56,6 +52,11 @@ def predict(
         raise ConfigError(
             f"x='seconds' needs the workdir of {unknown[0]!r}, but its sweep has only a row; "
             "use x='steps', or repeat the sweep in another folder"
+        )
+    if (factor := max(run.config.asynchronous.slow_factor for run in runs.values())) > 1:
+        raise ConfigError(
+            f"x='seconds' cannot predict the effect of asynchronous.slow_factor={factor}; pass "
+            "clock={...} to compare, or use jaxdec simulate"
         )
     network = Network(Link(rate("link", str(link))))
     sizes = {name: run.config.batch_size / run.config.nodes for name, run in runs.items()}
@@ -91,7 +92,7 @@ def _measured(run: Outcome) -> float:
 def _step_seconds(run: Outcome, network: Network, compute: Compute) -> float:
     if not run.bytes_per_step > 0:
         return compute.mean
-    settings = resolve(run.config)
+    settings = resolve(without_code(run.config, run.messages))
     graph, n = settings.topology, settings.nodes
     if settings.traits.has_workers:
         return pairs.pace(Work(compute, run.bytes_per_step), network, graph).seconds

@@ -1,9 +1,9 @@
 """`jaxdec.compare`, which trains several configurations over seeds and learning rates."""
 
 import contextlib
+import dataclasses
 import functools
 import itertools
-import math
 import numbers
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -17,12 +17,14 @@ from jaxdec.console import screen, silenced
 from jaxdec.data.sources import EachNode
 from jaxdec.distributed import engine_table, script
 from jaxdec.errors import ConfigError, warn
+from jaxdec.loop.results.result import Result
 from jaxdec.run.optimizer.own_optimizer import Optimizer
-from jaxdec.studies import rates, trials, workdirs
+from jaxdec.studies import trials, tuning, workdirs
 from jaxdec.studies.comparison import Comparison
-from jaxdec.studies.variants import VALIDATION, Variant, replayable
+from jaxdec.studies.outcome import RATE, SPLIT, Outcome
+from jaxdec.studies.variants import Variant, replayable
 from jaxdec.trainer import arguments
-from jaxdec.workdir.workdir import has_begun, write_json
+from jaxdec.workdir.workdir import has_begun
 from jaxdec.xla import meshless
 
 
@@ -55,7 +57,8 @@ def compare(
         override those of this call. In a group such as `algorithm`, the other fields stay.
       train: The training data, as for `fit`.
       test: The test data, as for `fit`.
-      validation: The data whose final loss selects each variant's learning rate.
+      validation: The data whose final loss selects each variant's learning rate. Without it, the
+        mean model's final loss on a sample of the training data does. The test data never does.
       optimizer: The optimizer, as for `fit`. With `learning_rates`, pass an algorithm's name or a
         function that builds the optimizer. The function takes either `(rate)`, as `optax.adamw`
         does, or `(gossip, rate)`, where `gossip` is the `Gossip` that averages with neighbours.
@@ -83,10 +86,10 @@ def compare(
       ...     variants={"all-reduce": dict(algorithm="allreduce"), "ring": dict(topology="ring")},
       ... )
       >>> print(study)
-      variant     eval/loss  eval/loss_node_mean  sent per node  seeds
-      ----------  ---------  -------------------  -------------  -----
-      all-reduce  0.01153    0.01153              60.0 B         1
-      ring        0.01153    0.01153              80.0 B         1
+      method      test loss  minus first  test loss of nodes  sent per node  seeds
+      ----------  ---------  -----------  ------------------  -------------  -----
+      all-reduce  0.01153                 0.01153             60.0 B         1
+      ring        0.01153    ...          0.01153             80.0 B         1
     """
     seeds = _seeds(seeds)
     if not isinstance(variants, Mapping) or not variants:
@@ -99,11 +102,12 @@ def compare(
 
     # Check every variant first, so that a mistake in the last one does not appear hours later.
     families: dict[str, trials.Family] = {}
-    configs = {}
+    configs, grids = {}, {}
     for name, overrides in variants.items():
         with _naming(name), silenced(not verbose or bool(families)):
             variant = Variant(shared, overrides)
             families[name] = _family(name, variant, seeds, root)
+            grids[name] = list(itertools.product(variant.rates, seeds))
             configs[name] = variant.experiment(seeds[0], variant.rates[0]).config
     for name, config in configs.items():
         if not any(has_begun(trial.folder) for trial in families[name].trials):
@@ -112,26 +116,44 @@ def compare(
     is_first = script.is_first_process()
     console = screen(quiet=not (verbose and is_first))
 
-    study = Comparison(dict.fromkeys(variants, ()), {name: [] for name in variants})
-    index: dict[str, list[dict[str, Any]]] = {name: [] for name in variants}
-    for _ in trials.train(list(families.values()), console):
+    entries = {
+        trial: _entry(name, seed, rate, configs[name].data.validation_split)
+        for name, family in families.items()
+        for trial, (rate, seed) in zip(family.trials, grids[name], strict=True)
+    }
+
+    def write_index() -> None:
+        if root is not None and is_first:
+            with storage.as_checkpoint_error(f"creating {root}"):
+                root.mkdir(parents=True, exist_ok=True)
+            workdirs.write_index(root, list(entries.values()))
+
+    write_index()
+    outcomes: dict[str, Sequence[Outcome]] = dict.fromkeys(variants, ())
+    results: dict[str, dict[str, list[Result | None]]] = {name: {} for name in variants}
+    for ended in trials.train(list(families.values()), console):
+        for trial in ended:
+            settings = entries[trial]["settings"]
+            only_tunes = SPLIT in settings
+            trial.outcome = dataclasses.replace(
+                trial.outcome, settings=settings, only_tunes=only_tunes
+            )
+            if trial.outcome.diverged:
+                entries[trial]["diverged"] = trial.outcome.diverged
+                write_index()
         for name in [name for name, family in families.items() if family.has_ended]:
             tried = families.pop(name).trials
-            chosen = _choose_rate(name, tried, study)
-            study.outcomes[name] = [trial.outcome for trial in chosen]
-            study.results[name] = [trial.result for trial in chosen]
-            for trial in tried:
-                trial.result = None  # This frees the models of the other rates.
-            if errors := [trial.outcome.diverged for trial in chosen if trial.outcome.diverged]:
-                warn(f"variant {name!r} diverged: {errors[0]}")
+            outcomes[name] = [trial.outcome for trial in tried]
+            results[name] = _reported(name, tried)
             if not (console.is_terminal or console.is_jupyter):
                 console.print(f"{name}: trained {len(tried)} runs", soft_wrap=True)
-            for outcome in study.outcomes[name]:
-                path = workdirs.run_path(str(name), outcome.config.seed, outcome.learning_rate)
-                index[name].append(workdirs.index_entry(path, outcome))
-            if root is not None and is_first:
-                write_json(root / workdirs.INDEX, {k: runs for k, runs in index.items() if runs})
-    return study
+    return Comparison(outcomes, {k: x for each in results.values() for k, x in each.items()})
+
+
+def _entry(name: str, seed: int, rate: float | None, split: float | None) -> workdirs.Entry:
+    settings = {field: x for field, x in ((RATE, rate), (SPLIT, split)) if x is not None}
+    folder = workdirs.run_path(str(name), seed, rate)
+    return {"label": str(name), "seed": seed, "settings": settings, "folder": folder}
 
 
 def _family(
@@ -154,6 +176,7 @@ def _family(
             None if root is None else root / workdirs.run_path(str(name), seed, rate),
             rate,
             keeps_result=True,
+            is_scored=len(variant.rates) > 1 and not variant.has_validation,
         )
         for rate, seed in itertools.product(variant.rates, seeds)
     ]
@@ -166,34 +189,22 @@ def _family(
     )
 
 
-def _choose_rate(
-    name: str, tried: Sequence[trials.Trial], study: Comparison
-) -> Sequence[trials.Trial]:
-    """Returns the runs in `tried` whose learning rate has the lowest mean final loss over seeds.
-
-    The mean loss of every learning rate is stored in `study.tuning[name]`.
-    """
-    by_rate = {x.rate: [y for y in tried if y.rate == x.rate] for x in tried if x.rate is not None}
-    if len(by_rate) < 2:
-        return tried
-    recorded = sorted({key for x in tried for key in x.outcome.metrics if key.endswith("/loss")})
-    validated = [key for key in recorded if key.startswith(f"eval/{VALIDATION}/")]
-    metric = [*validated, *recorded, "train/loss"][0]
-    means = {
-        rate: np.mean([x.outcome.final(metric) for x in runs]) for rate, runs in by_rate.items()
-    }
-    losses = study.tuning[name] = {
-        r: math.inf if np.isnan(x) else float(x) for r, x in means.items()
-    }
-    best = rates.best(losses)
-    if recorded and not validated:
-        warn(f"learning rates are chosen by {metric}, which biases it; pass validation data")
-    if rates.is_at_edge(losses):
-        warn(
-            f"the best learning rate of {name!r}, {best:g}, is at the edge of the grid; add "
-            f"{'smaller' if best == min(losses) else 'larger'} learning_rates"
-        )
-    return by_rate[best]
+def _reported(name: str, tried: Sequence[trials.Trial]) -> dict[str, list[Result | None]]:
+    """Returns the results of a variant's rows, and frees the models of its other rates."""
+    results = {id(trial.outcome): trial.result for trial in tried}
+    for trial in tried:
+        trial.result = None
+    rows = tuning.rows(name, [trial.outcome for trial in tried])
+    for row in rows.values():
+        if errors := [run.diverged for run in row.runs if run.diverged]:
+            warn(f"variant {name!r} diverged: {errors[0]}")
+        if row.edges:
+            is_smallest = row.best == row.losses[0][0]
+            warn(
+                f"the best learning rate of {name!r}, {row.best[RATE]:g}, is at the edge of the "
+                f"grid; add {'smaller' if is_smallest else 'larger'} learning_rates"
+            )
+    return {title: [results[id(run)] for run in row.runs] for title, row in rows.items()}
 
 
 def _seeds(seeds: Any) -> list[int]:

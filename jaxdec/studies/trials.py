@@ -16,18 +16,20 @@ from jaxdec import engines, storage
 from jaxdec._arrays import tree_bytes
 from jaxdec.config import random_graphs
 from jaxdec.console import ProgressBar, silenced
-from jaxdec.errors import TrainingDivergedError
+from jaxdec.errors import CheckpointError, TrainingDivergedError
 from jaxdec.loop import batched, idle_devices, lifecycle, lockstep
 from jaxdec.loop.reporter import Reporter
-from jaxdec.loop.reporting.metrics import history_of
+from jaxdec.loop.reporting.metrics import history_of, with_nan
 from jaxdec.loop.results.result import Result
-from jaxdec.loop.run_context import RunContext, keeping_compiled
+from jaxdec.loop.run_context import RunContext, keeping_compiled, no_gc_of_existing_objects
 from jaxdec.loop.store import Store
 from jaxdec.run import device_memory
-from jaxdec.run.processes import JAX_PROCESSES
+from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
+from jaxdec.studies import training_loss
 from jaxdec.studies.outcome import Outcome
+from jaxdec.studies.training_loss import Scorer
 from jaxdec.trainer import trainer
 from jaxdec.trainer.experiment import Experiment
 
@@ -45,6 +47,7 @@ class Trial:
       folder: Its workdir, or None if nothing is written.
       rate: Its learning rate, or None if that is not varied.
       keeps_result: Whether to collect the models in `result`.
+      is_scored: Whether its summary needs the mean model's training loss, to choose a rate.
       when_built: Is called once the run has been built, and so has imported the user's modules.
       outcome: The run's config and metrics, once it has ended.
       metrics: The names of the metrics that its loss reports, once it has ended.
@@ -55,23 +58,42 @@ class Trial:
     folder: storage.Path | None
     rate: float | None
     keeps_result: bool = False
+    is_scored: bool = False
     when_built: Callable[[], None] = lambda: None
     outcome: Outcome = dataclasses.field(init=False, repr=False)
     metrics: tuple[str, ...] = ()
     result: Result | None = None
 
-    def end(self, run: Run, ending: Store | TrainingDivergedError) -> None:
+    def build(self, processes: Processes, experiment: Experiment, like: Run | None = None) -> Run:
+        """Builds the run. It draws no plots, because the study has one figure for all."""
+        run = experiment.build(processes, self.folder, like)
+        self.when_built()
+        return dataclasses.replace(run, draws_plots=False)
+
+    def end(
+        self, run: Run, ending: Store | TrainingDivergedError, scorer: Scorer | None = None
+    ) -> None:
         """Takes the outcome from the store of the finished run, or from its error."""
         self.metrics = tuple(run.program.objective.metrics)
         if isinstance(ending, TrainingDivergedError):
-            self.outcome = Outcome(run.config, {}, {}, self.rate, str(ending))
-        elif self.keeps_result:
-            self.result = ending.result()
-            self.outcome = Outcome(run.config, self.result.history, self.result.summary, self.rate)
-        else:
-            self.outcome = Outcome(
-                run.config, history_of(ending.records), ending.summary, self.rate
-            )
+            self.outcome = Outcome(run.config, {}, {}, diverged=str(ending))
+            return
+        self.result = ending.result() if self.keeps_result else None
+        summary = with_nan(ending.summary) | self._training_loss(ending, scorer)
+        self.outcome = Outcome(run.config, history_of(ending.records), summary)
+
+    def _training_loss(self, store: Store, scorer: Scorer | None) -> dict[str, float]:
+        run = store.run
+        if not self.is_scored or run.program.model_shards > 1:
+            return {}
+        known = run.processes.on_first(lambda: training_loss.read(self.folder), CheckpointError)
+        if known:
+            return known
+        mean = (self.result or store.result())._mean
+        if run.data.streams():  # Training has used up their first batches.
+            run = dataclasses.replace(run, data=self.experiment().build(run.processes).data)
+        scorer = scorer or training_loss.scorer(run.program)
+        return training_loss.compute(run, mean, scorer, self.folder)
 
 
 class Family:
@@ -198,7 +220,8 @@ def train(families: Sequence[Family], console: Console) -> Iterator[Sequence[Tri
 
     count = sum(len(family.trials) for family in families)
     total = sum(len(family.trials) * family.steps for family in families)
-    with keeping_compiled(), ProgressBar(console, f"{count} runs", total) as bar:
+    bar = ProgressBar(console, f"{count} runs", total)
+    with keeping_compiled(), no_gc_of_existing_objects(), bar:
         for family, trial in finished + alone:
             with family.naming(), silenced():
                 _train_alone(trial)
@@ -237,8 +260,7 @@ def _divided(wholes: Sequence[_Batch], devices: int) -> list[_Batch]:
 def _train_alone(trial: Trial) -> None:
     experiment = trial.experiment()
     with engines.connected(experiment.config) as processes:
-        run = experiment.build(processes, trial.folder)
-        trial.when_built()
+        run = trial.build(processes, experiment)
         try:
             trial.end(run, engines.train(run, trial.folder, experiment.callbacks))
         except TrainingDivergedError as error:
@@ -251,6 +273,7 @@ class _Device:
     def __init__(self, device: jax.Device | None):
         self._device = device
         self._programs: dict[Hashable, batched.Programs | None] = {}
+        self._scorers: dict[batched.Programs, Scorer] = {}
         # Frozen arrays and their copies, by id. Holding an array keeps its id from being reused.
         self._copies: dict[int, tuple[jax.Array, jax.Array]] = {}
 
@@ -284,9 +307,14 @@ class _Device:
                 programs.prepare(context.state, rate)
         return self._programs[key]
 
+    def scorer(self, programs: batched.Programs, program: Program) -> Scorer:
+        """Returns the function for the training loss, which runs with the same code share."""
+        return self._scorers.setdefault(programs, training_loss.scorer(program))
+
     def keep_only(self, used: Collection[batched.Programs | None]) -> None:
         """Frees the other programs."""
         self._programs = {key: x for key, x in self._programs.items() if x in used}
+        self._scorers = {key: x for key, x in self._scorers.items() if key in used}
 
 
 def _reporter(context: RunContext, programs: batched.Programs | None) -> Reporter:
@@ -302,7 +330,7 @@ def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -
     """Trains one batch of runs on each device."""
     end = bar.completed + sum(len(batch.trials) * batch.family.steps for _, batch in placed)
     stores: dict[Trial, Store] = {}
-    contexts = {}
+    contexts, scorers = {}, {}
     groups: dict[lockstep.Lockstep, list[Trial]] = {}
     with contextlib.ExitStack() as stack:
         for device, batch in placed:
@@ -313,8 +341,7 @@ def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -
                 for trial in batch.trials:
                     experiment = trial.experiment()
                     like = first_with.get(trial.rate)
-                    run = device.moved(experiment.build(JAX_PROCESSES, trial.folder, like))
-                    trial.when_built()
+                    run = device.moved(trial.build(JAX_PROCESSES, experiment, like))
                     if not batch.family.code_may_differ:
                         first_with.setdefault(trial.rate, run)
                     stores[trial] = Store(run, trial.folder)
@@ -325,6 +352,8 @@ def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -
                         start = int(context.state.step)
                         programs = device.programs(batch, context, trial.rate or 0.0)
                         alike[programs, start].append(trial)
+                        if programs is not None:
+                            scorers[trial] = device.scorer(programs, run.program)
                         bar.advance(start)
                 device.keep_only([programs for programs, _ in alike])
                 for (programs, _), trials in alike.items():
@@ -343,4 +372,4 @@ def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -
         bar.advance(end - bar.completed)
     for trial, store in stores.items():
         if store.summary:
-            trial.end(store.run, store)
+            trial.end(store.run, store, scorers.get(trial))

@@ -17,10 +17,10 @@ from jaxdec.loop import batched
 from jaxdec.models import builders
 from jaxdec.run.program import Program
 from jaxdec.studies.merging import merged
+from jaxdec.studies.tuning import VALIDATION
 from jaxdec.trainer import arguments
 from jaxdec.trainer.experiment import Experiment
 
-VALIDATION = "validation"
 _Tee = type(itertools.tee([0])[0])
 
 
@@ -31,6 +31,7 @@ class Variant:
       rates: The learning rates to try, sorted from smallest to largest, or [None] if the learning
         rate is not tuned.
       builds_model: Whether the model is given as a function, which each run calls with its seed.
+      has_validation: Whether the runs evaluate the argument `validation`.
     """
 
     def __init__(self, shared: Mapping[str, Any], overrides: Mapping[str, Any]):
@@ -49,6 +50,7 @@ class Variant:
         if (validation := given.pop(VALIDATION)) is not None:
             test = {} if given["test"] is None else {"": given["test"]}
             given["test"] = test | {VALIDATION: validation}
+        self.has_validation = validation is not None
         self.rates = _grid(given.pop("learning_rates"))
         self.builds_model = builders.is_builder(given["model"])
         self._arguments = given

@@ -1,24 +1,29 @@
 """Reads configs and metrics from workdirs, without executing code or loading models."""
 
+import dataclasses
 import hashlib
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec.errors import ConfigError, warn
+from jaxdec.loop import messages
 from jaxdec.loop.identity import fingerprint
 from jaxdec.loop.reporting.metrics import history_of, read_records
-from jaxdec.studies import rows
-from jaxdec.studies.outcome import Outcome
+from jaxdec.migration import sweeps as migration
+from jaxdec.studies import rows, training_loss, tuning
+from jaxdec.studies.outcome import SPLIT, Outcome
 from jaxdec.workdir import workdir
 
-# {variant: [{"folder", "learning_rate", "diverged"} for each seed]}, from `compare` or a sweep. For
-# a sweep's run without a workdir, the entry is {"row": its line of results.jsonl}.
+# {"format": 2, "runs": [entry, ...]}, with all runs of the latest `compare` or sweep. An entry has
+# "label", "seed", "settings" and "folder", or in place of that a "row" of results.jsonl. It may
+# have "diverged" and "outdated", which give the reason.
 INDEX = "comparison.json"
+Entry = dict[str, Any]
 
 
 def run_path(variant: str, seed: int, rate: float | None) -> str:
@@ -36,27 +41,50 @@ def run_path(variant: str, seed: int, rate: float | None) -> str:
     return f"{name}/seed_{seed}" if rate is None else f"{name}/lr_{rate}/seed_{seed}"
 
 
-def index_entry(path: str, outcome: Outcome) -> dict[str, Any]:
-    """Returns a run's entry in comparison.json.
-
-    The entry holds the run's folder, its learning rate, and the error message if it diverged.
-    """
-    return {"folder": path, "learning_rate": outcome.learning_rate, "diverged": outcome.diverged}
+def write_index(folder: storage.Path, entries: Sequence[Entry]) -> None:
+    """Lists the runs of a comparison or a sweep in its folder."""
+    workdir.write_json(folder / INDEX, {"format": 2, "runs": entries})
 
 
-def sweep_index(lines: Sequence[rows.Row]) -> dict[str, list[dict[str, Any]]]:
-    """Returns comparison.json for a sweep. A variant is named by the overrides that vary."""
-    every = [line["overrides"] for line in lines]
-    varying = {k for k in set().union(*every) if len({repr(x.get(k, ...)) for x in every}) > 1}
-    varying.discard("seed")
-    index: dict[str, list[dict[str, Any]]] = {}
-    for line in {line["key"]: line for line in lines}.values():
-        named = (f"{k}={v}" for k, v in line["overrides"].items() if k in varying)
-        entry: dict[str, Any] = {"row": line}
-        if "workdir" in line:
-            entry = {"folder": line["workdir"], "diverged": line.get("diverged")}
-        index.setdefault(", ".join(sorted(named)) or "default", []).append(entry)
-    return index
+def sweep_entries(
+    lines: Sequence[rows.Row], configs: Sequence[Mapping[str, Any]], labels: Sequence[str | None]
+) -> list[Entry]:
+    """Returns the entries of a sweep's runs, given their rows and their configs by dotted name."""
+    every = [
+        (config["algorithm.name"], json.loads(json.dumps(line["overrides"])))
+        for line, config in zip(lines, configs, strict=True)
+    ]
+    unlabelled = [x for x, label in zip(every, labels, strict=True) if label is None]
+    defaults = iter(tuning.default_labels(unlabelled))
+    fields = [x for x in tuning.varying(overrides for _, overrides in every) if x != "seed"]
+    entries = []
+    for line, config, label, (_, own) in zip(lines, configs, labels, every, strict=True):
+        settings = {x: config.get(x, own.get(x)) for x in (*fields, SPLIT)}
+        entry = {"label": next(defaults) if label is None else label, "seed": config["seed"]}
+        entry["settings"] = {name: x for name, x in settings.items() if x is not None}
+        entries.append(
+            entry | ({"folder": line["workdir"]} if "workdir" in line else {"row": line})
+        )
+    return entries
+
+
+def outcomes(folder: storage.Path, entries: Sequence[Entry]) -> dict[str, list[Outcome]]:
+    """Reads the runs of an index by their labels. An outdated run counts as not begun."""
+    found: dict[str, list[Outcome]] = {}
+    for entry in entries:
+        if "row" in entry:
+            run = rows.as_outcome(entry["row"])
+        elif entry.get(rows.OUTDATED) or not workdir.has_begun(folder / entry["folder"]):
+            run = Outcome(ConfigDict({"seed": entry["seed"]}), {}, {})
+        else:
+            run = read_run(folder / entry["folder"])
+        diverged = run.diverged or (None if run.summary else entry.get("diverged"))
+        settings = entry["settings"]
+        run = dataclasses.replace(
+            run, settings=settings, diverged=diverged, only_tunes=SPLIT in settings
+        )
+        found.setdefault(entry["label"], []).append(run)
+    return found
 
 
 def read(folders: Sequence[storage.Path]) -> dict[str, list[Outcome]]:
@@ -98,21 +126,23 @@ def _is_study(folder: storage.Path) -> bool:
 
 
 def _variants(folder: storage.Path) -> dict[str, list[Outcome]]:
-    """Reads the runs of a comparison or a sweep, except those that have not started."""
-    index = _read_json(folder / INDEX) or sweep_index(list(rows.read(folder).values()))
-    if any("row" in entry for entries in index.values() for entry in entries):
+    """Reads the runs of a comparison or a sweep."""
+    index = _read_json(folder / INDEX)
+    entries = index["runs"] if index.get("format") == 2 else None
+    if entries is None:
+        entries = migration.entries(index, list(rows.read(folder).values()), sweep_entries)
+    if any("row" in entry for entry in entries):
         warn(
             f"{folder} has rows without workdirs, which have no curves and may be wrong; "
             "repeat its command `jaxdec sweep` to see which"
         )
-    variants: dict[str, list[Outcome]] = {}
-    for name, entries in index.items():
-        for entry in entries:
-            if "row" in entry:
-                variants.setdefault(name, []).append(rows.as_outcome(entry["row"]))
-            elif ((run := folder / entry.pop("folder")) / "config.json").exists():
-                variants.setdefault(name, []).append(read_run(run, **entry))
-    if not variants:
+    if reasons := [entry[rows.OUTDATED] for entry in entries if entry.get(rows.OUTDATED)]:
+        warn(
+            f"{len(reasons)} runs of {folder} count as unfinished, because {reasons[0]}; repeat "
+            "its command `jaxdec sweep`"
+        )
+    variants = outcomes(folder, entries)
+    if not any("steps" in run.config or run.diverged for x in variants.values() for run in x):
         raise ConfigError(f"{folder} holds no run that has started; train one first")
     return variants
 
@@ -130,11 +160,19 @@ def _find(folder: storage.Path) -> list[storage.Path]:
     return found
 
 
-def read_run(folder: storage.Path, **fields: Any) -> Outcome:
-    """Reads the workdir of one run. `fields` are further attributes of the result."""
+def read_run(folder: storage.Path) -> Outcome:
+    """Reads the workdir of one run."""
     config = ConfigDict(workdir.read_config(folder, str(folder)))
     summary = _read_json(folder / "summary.json")
-    return Outcome(config, history_of(read_records(folder)), summary, **fields)
+    error = None if summary else workdir.read_if_exists(folder / workdir.DIVERGED)
+    return Outcome(
+        config,
+        {} if error else history_of(read_records(folder)),
+        summary and summary | training_loss.read(folder),
+        {x: config[x] for x in [SPLIT] if config[x] is not None},
+        error.decode() if error else None,
+        messages=_read_json(folder / messages.FILE),
+    )
 
 
 def _identity(folder: storage.Path, config: ConfigDict) -> str:

@@ -1,6 +1,7 @@
 """Print a table of existing runs, and plot their curves in one figure.
 
-Runs that differ only in their seed are averaged, and shown as mean ± standard error.
+Each method is a row at its best settings, as mean ± standard error over seeds. A single run of a
+sweep also gets its own plots.
 """
 
 import argparse
@@ -8,31 +9,56 @@ import sys
 
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError
+from jaxdec.loop.reporting.metrics import read_records
 from jaxdec.studies import workdirs
-from jaxdec.studies.comparison import X_AXES, Comparison
+from jaxdec.studies.comparison import FIGURES, X_AXES, Comparison, check_suffix
+from jaxdec.workdir.workdir import read_summary
 
 
 def main(argv: list[str] | None = None) -> int:
     """Runs `jaxdec compare`. On failure, prints one line to stderr and returns exit code 2."""
     parser = argparse.ArgumentParser(prog="jaxdec compare", description=__doc__)
     parser.add_argument("dirs", nargs="+", metavar="DIR", help="a workdir, or a folder of workdirs")
-    parser.add_argument("--png", default="comparison.png", help="the figure (default: %(default)s)")
+    parser.add_argument(
+        "--out",
+        action="append",
+        default=[],
+        help="a table (.tex, .md, .csv) or figure (.pdf, .svg, .png) to write; it may be repeated "
+        "(default: comparison.png)",
+    )
+    parser.add_argument("--png", help="like --out, for a PNG file")
     parser.add_argument("--x", choices=X_AXES, default="steps", help="the horizontal axis")
-    parser.add_argument("--y", help="the metric to plot (default: the test loss)")
+    parser.add_argument("--y", help="the metric to compare (default: the test loss)")
+    parser.add_argument("--reach", help="add the cost of reaching this value, in the unit of --x")
     parser.add_argument("--link", help="for --x=seconds: the network rate, such as 1Gbit/s")
     parser.add_argument(
         "--compute_seconds", type=float, help="for --x=seconds: a step's time without communication"
     )
     given = parser.parse_args(argv)
+    time = {"link": given.link, "compute_seconds": given.compute_seconds}
+    paths = [*given.out, *filter(None, [given.png])] or ["comparison.png"]
     try:
-        study = Comparison(workdirs.read([storage.path(each, "DIR") for each in given.dirs]))
-        print(study)
-        figure = study.plot(
-            given.x, given.y, link=given.link, compute_seconds=given.compute_seconds
-        )
-        figure.savefig(storage.local_path(given.png, "--png"), format="png", dpi=130)
+        if given.png and check_suffix("--png", given.png) != ".png":
+            raise ConfigError(f"--png={given.png} is no PNG file; use --out={given.png}")
+        kinds = ["figure" if check_suffix("--out", x) in FIGURES else "table" for x in paths]
+        folders = [storage.path(each, "DIR") for each in given.dirs]
+        study = Comparison(workdirs.read(folders))
+        print(study.cells(given.x, given.y, given.reach, has_all_metrics=True, **time).as_text())
+        for path, kind in zip(paths, kinds, strict=True):
+            study.save(path, given.x, given.y, reach=given.reach, **time)
+            print(f"the {kind} is in {path}")
+        if len(folders) == 1:
+            _draw_run(folders[0])
     except (ConfigError, CheckpointError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
-    print(f"the figure is in {given.png}")
     return 0
+
+
+def _draw_run(folder: storage.Path) -> None:
+    """Draws the plots of a finished run that has none, as those of a sweep do."""
+    if read_summary(folder) is not None and not (folder / "plots").exists():
+        from jaxdec.loop.reporting import plots
+
+        plots.save_run(folder / "plots", None, read_records(folder))
+        print(f"the run's plots are in {folder / 'plots'}")

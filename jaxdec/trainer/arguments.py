@@ -50,7 +50,7 @@ Graph: TypeAlias = (
 
 # Config fields that the arguments of `fit` replace.
 REPLACED = ("label_smoothing", "mode", "model", "task")
-OF_DATA = ("partition", "alpha", "workers")
+OF_DATA = ("partition", "alpha", "workers", "validation_split")
 
 
 def parse(

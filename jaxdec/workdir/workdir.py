@@ -11,7 +11,7 @@ from flax.traverse_util import unflatten_dict
 from ml_collections import ConfigDict
 
 from jaxdec import algorithms, storage
-from jaxdec.config import elastic, serialization, task
+from jaxdec.config import elastic, serialization, task, used_code
 from jaxdec.config.factories import ALL_REDUCING, differences
 from jaxdec.config.saved_fields import dotted
 from jaxdec.errors import ConfigError, print_warning
@@ -322,7 +322,7 @@ def _compared(config: dict[str, Any], ignored: Iterable[str] = _MAY_CHANGE) -> d
     """Returns a config without the fields that may change when its run is resumed."""
     unused = () if config["clock"]["enabled"] else ("clock.method",)
     fields = unflatten_dict(dotted(config) | dict.fromkeys((*ignored, *unused)), sep=".")
-    return fields | {"task": task.label(config["task"])}
+    return fields | {"task": used_code.label(config)}
 
 
 def _shape_of(config: dict[str, Any]) -> dict[str, Any]:

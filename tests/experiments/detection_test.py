@@ -101,7 +101,7 @@ def test_outputs_without_a_loss_are_detected_as_the_true_boxes():
 
 
 def test_no_best_rate_is_at_the_edge():
-    assert not any(outcome.at_edge for outcome in run.study.outcomes().values())
+    assert not any(outcome.edges for outcome in run.study.outcomes().values())
 
 
 @pytest.mark.slow

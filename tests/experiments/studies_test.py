@@ -18,6 +18,7 @@ from experiments.throughput import simulated
 from experiments.worth import rows, search, tasks
 from jaxdec.algorithms import outer_rates
 from jaxdec.planning import token_cost
+from jaxdec.studies.outcome import RATE
 from jaxdec.tools import sweep
 from tests.support import runs
 
@@ -109,14 +110,13 @@ def test_a_small_cell_of_a_tuned_study_runs(name, tmp_path):
     small = studies.Cell(
         cell.overrides | others | {"data.context": None} | SMALL, (cell.rates[0], 2 * cell.rates[0])
     )
-    reduced = dataclasses.replace(
-        whole, folder=tmp_path, cells={title: small}, score="eval/accuracy", seeds=(0, 1)
-    )
-    outcome = reduced.run()[title]
-    assert outcome.rate in small.rates
-    assert outcome.at_edge
-    assert outcome.values(reduced.score).shape == (1,)
-    assert len(studies.read_lines(tmp_path)) == 3
+    reduced = dataclasses.replace(whole, folder=tmp_path, cells={title: small}, seeds=(0, 1))
+    row = reduced.run()[title]
+    *tuning, reported = studies.read_lines(tmp_path)
+    best = min(tuning, key=lambda line: line["eval/loss"])["overrides"]
+    assert (len(tuning), best["data.validation_split"], bool(row.edges)) == (2, 0.1, True)
+    assert reported["overrides"] == small.at(best["algorithm.learning_rate"], seed=1)
+    assert row.values("eval/accuracy").tolist() == [reported["eval/accuracy"]]
 
 
 def test_the_baselines_average_in_int8():
@@ -226,40 +226,21 @@ def test_both_sides_of_the_study_of_small_runs_learn():
     assert min(accuracies) > 0.9
 
 
-def test_the_best_rate_is_chosen_by_the_first_seed_alone(tmp_path):
-    cells = {"x": studies.Cell({}, (0.1, 0.2, 0.3))}
-    study = studies.Study(tmp_path, None, cells, seeds=(0, 1), tuning={"valid": True})
+def test_rates_are_tried_outward_unless_they_are_published(tmp_path, monkeypatch):
+    cells = dict.fromkeys(("new", "published"), studies.Cell({}, (1, 2, 4, 8, 16, 32, 64)))
+    study, lines = studies.Study(tmp_path, None, cells, seeds=(0, 1)), []
+    studies.write_lines(tmp_path, [dict(cell="published", rate=1, at_edge=True)], "rates.jsonl")
+    with pytest.raises(LookupError, match="new is not tuned"):
+        study.outcomes()
 
-    def line(rate, seed, accuracy):
-        overrides = {"algorithm.learning_rate": rate, "seed": seed}
-        tuning = {"valid": True} if seed == 0 else {}
-        return {"overrides": overrides | tuning, "eval/accuracy": accuracy}
-
-    lines = [line(0.1, 0, float("nan")), line(0.2, 0, 0.6), line(0.3, 0, 0.5)]
-    lines += [line(0.2, 1, 0.4), line(0.3, 1, 0.9)]
-    studies.write_lines(tmp_path, lines)
-    outcome = study.outcomes()["x"]
-    assert (outcome.rate, outcome.at_edge) == (0.2, False)
-    assert outcome.values("eval/accuracy").tolist() == [0.4]
-    with pytest.raises(LookupError, match=r"lacks .* run the study"):
-        dataclasses.replace(study, seeds=(0, 2)).outcomes()
-
-
-def test_rates_are_tried_outward_until_the_best_has_others_on_both_sides(tmp_path):
-    cell = studies.Cell({}, (1, 2, 4, 8, 16, 32, 64))
-    study = studies.Study(tmp_path, None, {"x": cell}, "valid/loss", seeds=(0, 1), outward=True)
-    done = []
-
-    def do(added):
-        done.extend(added)
-        lines = [
-            {"overrides": o, "valid/loss": abs(o["algorithm.learning_rate"] - 30)} for o in done
-        ]
+    def train(_, added, *options):
+        lines.extend({"overrides": x, "eval/loss": abs(x[RATE] - 30)} for x in added)
         studies.write_lines(tmp_path, lines)
 
-    outcome = study.run_by(do)["x"]
-    assert (outcome.rate, outcome.at_edge) == (32, False)
-    assert [each["algorithm.learning_rate"] for each in done] == [4, 8, 16, 32, 64, 32]
+    monkeypatch.setattr(studies.Study, "_train", train)
+    monkeypatch.setattr(studies, "keep_compiled", lambda: None)
+    assert [(x.settings[RATE], bool(x.edges)) for x in study.run().values()] == [(32, 0), (1, 1)]
+    assert [line["overrides"][RATE] for line in lines] == [4, 8, 16, 32, 64, 32, 1]
 
 
 @pytest.mark.slow

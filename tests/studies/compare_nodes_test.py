@@ -33,9 +33,9 @@ def test_the_mean_of_the_nodes_scores_is_printed_and_plotted():
     assert allreduce["eval/loss_node_mean"] == allreduce["eval/loss"]
     assert np.isnan(mean_only["eval/loss_node_mean"])
 
-    header, _, row, *_ = map(str.split, str(study).splitlines())
-    assert header[1:5] == ["eval/loss", "eval/loss_node_mean", "eval/error", "eval/error_node_mean"]
-    assert row[2] == f"{expected:.4g}"
+    header, _, row, *_ = str(study).splitlines()
+    assert "test loss of nodes  test error  test error of nodes" in header
+    assert row.split()[2] == f"{expected:.4g}"
     line = study.plot(y="eval/loss_node_mean").axes[0].lines[0]
     assert line.get_xydata()[-1] == pytest.approx([6, expected])
     with pytest.raises(jaxdec.errors.ConfigError, match="eval/loss_node_mean"):

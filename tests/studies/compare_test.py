@@ -1,5 +1,6 @@
 """`compare` gives the results of separate `fit` calls, and presents them correctly."""
 
+import collections
 import functools
 import itertools
 import os
@@ -16,7 +17,7 @@ import scipy.stats
 import jaxdec
 from jaxdec.errors import ConfigError
 from jaxdec.loop import lockstep
-from jaxdec.studies import timing, trials, variants
+from jaxdec.studies import timing, trials, variants, workdirs
 from tests.support import runs
 
 pytestmark = pytest.mark.slow
@@ -152,11 +153,33 @@ def test_the_rate_is_chosen_on_validation_data(optimizer, best):
     )
 
 
-def test_a_rate_at_the_edge_and_tuning_on_the_test_set_warn():
-    with pytest.warns(UserWarning, match="learning rate") as caught:
-        compare(optimizer=optax.sgd, learning_rates=[1e-3, 1e-2], seeds=1)
-    assert "pass validation data" in str(caught[0].message)
-    assert "'a', 0.01, is at the edge of the grid; add larger" in str(caught[1].message)
+def test_without_validation_the_mean_model_chooses_on_all_nodes_training_data(tmp_path):
+    """Without gossip, the largest rate gives each node the lowest loss, and the worst mean."""
+    scales, optima = np.array([1, 1, 1, 9], "f"), np.array([1, 1, 1, -1], "f")
+    options = dict(model=np.zeros((), "f"), loss=lambda w, x: (x[0] * (w - x[1]) ** 2).mean() / 2)
+    options["train"] = jaxdec.each_node(lambda i: (scales[[i] * 4], optima[[i] * 4]))
+    options |= dict(test=(np.ones(4, "f"),) * 2, topology="isolated", allow_unstable=True, seeds=1)
+    with pytest.warns(UserWarning, match="'a', 0.01, is at the edge of the grid; add smaller"):
+        study = compare(
+            optimizer=optax.sgd, learning_rates=[0.01, 0.1], workdir=tmp_path, **options
+        )
+    for rate, found in study.tuning["a"].items():
+        mean = np.mean(optima * (1 - (1 - rate * scales) ** 12))
+        assert found == pytest.approx(np.mean(scales * (mean - optima) ** 2) / 2, 1e-4)
+    assert "Tuned on the mean model's training loss. † Edge" in str(study)
+    assert str(jaxdec.Comparison(workdirs.read([tmp_path]))) == str(study)
+
+
+@pytest.mark.weekly("list", "indexable")
+@pytest.mark.parametrize("kind", ["arrays", "list", "indexable"])
+def test_a_validation_split_replaces_the_test_set_by_the_end_of_train(kind):
+    rows = [{name: x[i] for name, x in DATA.items()} for i in range(96)]
+    train = {"arrays": DATA, "list": rows, "indexable": collections.UserList(rows)}[kind]
+    parts = ({name: x[part] for name, x in DATA.items()} for part in (slice(72), slice(72, 96)))
+    expected = fit(**dict(zip(("train", "test"), parts, strict=True)))
+    assert_same(fit(train=train, data={"validation_split": 0.25}), expected)
+    with pytest.raises(ConfigError, match="cannot divide train, which is an iterator"):
+        fit(train=itertools.repeat(DATA), data={"validation_split": 0.25})
 
 
 @pytest.mark.parametrize("lift", ["simulate", "mesh"])
@@ -198,6 +221,7 @@ def test_it_resumes_and_the_command_reads_it(study, tmp_path, monkeypatch):
     monkeypatch.setattr(lockstep.Lockstep, "advance", counted)
     with pytest.raises(KeyboardInterrupt, match="saved step 5"):
         compare(variants=VARIANTS, workdir="w")
+    assert runs.call("compare", "w").stdout.count("2 of 2 unfinished") == 1
     resumed = compare(variants=VARIANTS, workdir="w")
     assert next(steps) == 2 * 12 + 1
     assert resumed.table == study.table
@@ -209,7 +233,7 @@ def test_it_resumes_and_the_command_reads_it(study, tmp_path, monkeypatch):
     # Plain workdirs are grouped by everything but their seed, including the optimizer.
     fit(algorithm="allreduce", optimizer=optax.sgd(0.2), seed=2, workdir="other")
     done = runs.call("compare", "w/all-reduce", "other", "--x=seconds", "--link=1Gbit/s")
-    assert [line.split()[-1] for line in done.stdout.splitlines()[2:-1]] == ["2", "1"]
+    assert [line.split()[-1] for line in done.stdout.splitlines()[2:-2]] == ["2", "1"]
     assert runs.call("compare", "missing").stderr.startswith("error: missing holds no run")
 
 
@@ -218,12 +242,13 @@ def test_the_axes_are_steps_bytes_or_predicted_seconds(study):
         return [line.get_xdata()[-1] for line in study.plot(*arguments, **options).axes[0].lines]
 
     assert ends() == [12, 12]
+    assert ends("examples") == [192, 192]
     assert ends("bytes") == [216, 288]
     slow = ends("seconds", link="8Mbit/s", compute_seconds=1e-12)
     np.testing.assert_allclose(slow, [216e-6, 288e-6], 1e-3)
     np.testing.assert_allclose(ends("seconds", link="1Gbit/s", compute_seconds=2), 24, 1e-3)
     assert study.plot("seconds", link="1Gbit/s").axes[0].get_xlabel().startswith("predicted")
-    for options in (dict(x="epochs"), dict(y="eval/los"), dict(x="seconds")):
+    for options in (dict(x="epochs"), dict(x="tokens"), dict(y="eval/los"), dict(x="seconds")):
         with pytest.raises(ConfigError, match=f"^{next(iter(options))}="):
             study.plot(**options)
 
@@ -336,7 +361,7 @@ def test_a_variant_keeps_the_shared_fields_that_it_does_not_name(shared, own, ex
 def test_the_predicted_time_hides_a_delayed_all_reduce_in_int4():
     config = jaxdec.default_config()
     config.update(nodes=4, wire_dtype="int4", algorithm={"name": "allreduce", "delayed": True})
-    run = types.SimpleNamespace(config=config, bytes_per_step=0.9e6)
+    run = types.SimpleNamespace(config=config, bytes_per_step=0.9e6, messages={})
     assert timing.predict({"a": run}, "1MB/s", 1.0)[0]["a"] == pytest.approx(1.0)
     config.algorithm.delayed = None
     assert timing.predict({"a": run}, "1MB/s", 1.0)[0]["a"] > 1.2

@@ -8,18 +8,19 @@ import shlex
 import shutil
 import signal
 import sys
+from unittest import mock
 
 import hypothesis
 import jax
 import numpy as np
 import pytest
 from hypothesis import strategies as st
-from rich.console import Console
 
+import jaxdec
 from jaxdec.config.settings import resolve
 from jaxdec.errors import ConfigError
 from jaxdec.loop import batched, idle_devices, lockstep
-from jaxdec.studies import rows, sweep_runs
+from jaxdec.studies import rows, sweep_runs, workdirs
 from jaxdec.tools import sweep as sweeps
 from jaxdec.trainer.trainer import train_and_evaluate
 from jaxdec.workdir.lock import locked
@@ -282,38 +283,96 @@ def test_only_what_is_missing_is_trained(steps):
     assert [count for _, count in steps] == [1] * 6
 
 
-@pytest.mark.slow
-def test_changed_code_and_data_are_noticed(tmp_path, monkeypatch):
+METHODS = """
+import jaxdec
+from jaxdec import algorithms, topology
+def mine(gossip, learning_rate, scale=SCALE):
+    return algorithms.dsgd(gossip, lambda step: scale * learning_rate(step))
+algorithms.register("mine", mine)
+topology.register("circle", lambda n, lazier=False: topology.ring(n))
+"""
+
+
+@pytest.fixture
+def own_module(tmp_path, monkeypatch):
+    """Returns a function that writes parts.py, so that the next config imports it anew."""
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    source = TASK.replace("import jaxdec", "import jaxdec, parts").replace("48, 2)", "parts.N, 2)")
+
+    def write(text):
+        (tmp_path / "parts.py").write_text(text)
+        sys.modules.pop("parts", None)
+
+    yield write
+    sys.modules.pop("parts", None)
+
+
+@pytest.mark.slow
+@pytest.mark.weekly("in the config")
+@pytest.mark.parametrize("place", ["imported", "in the config"])
+def test_an_edit_retrains_only_the_runs_of_that_method(place, own_module, steps):
+    def sweep(scale, *flags):
+        own_module(code := METHODS.replace("SCALE", scale))
+        added = [{}, {"algorithm.name": "mine", "topology.name": "circle"}]
+        read(added, ("import parts" if place == "imported" else code) + TASK)
+        steps.clear()
+        assert runs.call("sweep", "--config=mine.py", "--workdir=w", *flags).returncode == 0
+        table = jaxdec.Comparison(workdirs.read([pathlib.Path("w")])).table
+        return len(steps) // 6, [row["eval/loss"] for row in table]
+
+    (_, (baseline, half)), edited = sweep("0.5"), sweep("1")
+    assert edited == (1, [baseline, pytest.approx(baseline)])
+    assert outdated() == [None, "the latest command did not list this run", None]
+    assert sweep("(0.5)") == (0, [baseline, half])
+    flags = "--config.algorithm.scale=1", "--config.topology.lazier"
+    assert sweep("0.5", *flags) == edited
+    assert not list(pathlib.Path("w").glob("runs/*/plots"))
+    folder = str(max(pathlib.Path("w/runs").iterdir(), key=lambda x: len(x.name)))
+    with mock.patch.dict(jaxdec.topology.NAMES), mock.patch.dict(jaxdec.algorithms.NAMES):
+        del jaxdec.topology.NAMES["circle"], jaxdec.algorithms.NAMES["mine"]
+        with runs.drawing():
+            assert runs.call("compare", folder, "--x=seconds", "--link=1Gbit/s").returncode == 0
+    assert os.path.exists(f"{folder}/plots/loss.png")
+
+
+def test_an_argument_is_a_field_only_for_its_function(own_module):
+    own_module(METHODS.replace("SCALE", "1"))
+    added = [{"algorithm.scale": 2, "algorithm.name": "mine"}]
+    assert read(added, "import parts" + TASK)[0][1].algorithm.scale == 2
+    with pytest.raises(ConfigError, match=r"^config.algorithm.scale=2 is no argument of dsgd"):
+        read([{"algorithm.scale": 2}], "import parts" + TASK)
+    read([{}], "import parts" + TASK)
+    with pytest.raises(ConfigError, match="scale=2 applies to no run"):
+        sweeps.read("mine.py", {"algorithm.scale": "2"})
+
+
+@pytest.mark.slow
+def test_changed_code_that_no_import_statement_reveals_is_noticed(own_module):
+    source = TASK.replace("import jaxdec", "import jaxdec\nparts = __import__('parts')")
+    source = source.replace("48, 2)", "parts.N, 2)")
     source = source.replace("train, test)", "train, test, parts.scores)")
 
     def sweep(size, score, **overrides):
-        text = f"N = {size}\ndef scores(w): return dict(a={score})\n"
-        (tmp_path / "parts.py").write_text(text)
-        try:
-            return sweeps.sweep(read([overrides], source), "w")[0]["eval/a"]
-        finally:
-            del sys.modules["parts"]
+        own_module(f"N = {size}\ndef scores(w): return dict(a={score})\n")
+        return sweeps.sweep(read([overrides], source), "w")[0]["eval/a"]
 
     assert sweep(48, 1) == sweep("48  # a comment", 1) == 1
     with pytest.warns(UserWarning, match="the code of parts has changed since 1 of the runs"):
         sweep(48, 2)
     assert outdated() == ["the code of parts has changed"]
+    with pytest.warns(UserWarning, match="1 runs of w count as unfinished"):
+        assert runs.call("compare", "w").returncode == 2
     with pytest.raises(ConfigError, match="holds another experiment; changed: test"):
         sweep(50, 1)
     assert outdated() == ["the latest command has not confirmed this run"]
     assert sweep(50, 2, check_workdir=False) == 1
     assert outdated() == [None]
-    sweep(50, 2, steps=3)
-    assert outdated() == ["the latest command did not list this run", None]
 
 
 def test_an_old_sweep_opens_and_warns_of_rows_that_may_be_wrong(steps):
     shutil.copytree(ROOT / "tests/workdirs/sweep_0_3", ".", dirs_exist_ok=True)
     with pytest.warns(UserWarning, match="may be wrong"):
-        assert "eval/loss" in runs.call("compare", "sweep").stdout
+        assert "test loss" in runs.call("compare", "sweep").stdout
     with pytest.warns(UserWarning, match="may be wrong") as caught:
         lines = sweeps.sweep(sweeps.read("mine.py"), "sweep")
     assert lines == list(rows.read(ROOT / "tests/workdirs/sweep_0_3/sweep").values())
@@ -323,8 +382,8 @@ def test_an_old_sweep_opens_and_warns_of_rows_that_may_be_wrong(steps):
     assert all(x in str(y.message) for x, y in zip(reasons, caught, strict=True))
     with pytest.warns(UserWarning, match="may be wrong"):
         done = runs.call("compare", "sweep", "--x=seconds", "--link=1Gbit/s")
-    assert [line.split()[-1] for line in done.stdout.splitlines()[2:]] == ["2", "1", "1"]
-    assert "needs the workdir of 'default'" in done.stderr
+    assert [line.split()[-1] for line in done.stdout.splitlines()[2:-1]] == ["2", "1", "1"]
+    assert "needs the workdir of 'dsgd'" in done.stderr
 
 
 @pytest.mark.slow
@@ -364,20 +423,19 @@ def test_a_job_that_dies_is_named(path, tmp_path, capsys, monkeypatch):
 
 
 @pytest.mark.slow
-def test_the_commands_print_tables_with_a_run_that_diverged():
+def test_the_commands_print_tables_with_a_run_that_diverged(plots):
     read([{"seed": 0}, {"seed": 1}, {RATE: 1e30, "steps": 9}])
     done = runs.call("sweep", "--config=mine.py", "--workdir=w", "--config.steps=4")
     assert (done.returncode, done.stderr) == (0, "")
-    assert "learning_rate" in done.stdout
-    assert done.stdout.count("diverged") == 1
     first, second, wild = rows.read(pathlib.Path("w")).values()
     assert (first["steps"], wild["overrides"]) == (4, {RATE: 1e30, "steps": 4})
     assert np.isnan(wild["eval/loss"])
-    _, _, default, diverged, _ = runs.call("compare", "w").stdout.splitlines()
+    table = runs.call("compare", "w").stdout.splitlines()[:-1]
+    assert done.stdout.splitlines()[-4:] == table
     mean = (first["eval/loss"] + second["eval/loss"]) / 2
-    assert float(default.split()[1]) == pytest.approx(mean, 0.05)
-    assert diverged.startswith(f"{RATE}=1e+30")
-    assert diverged.endswith("1 of 1 diverged")
+    name, rate, loss, *_ = table[2].split()
+    assert (name, rate, float(loss)) == ("dsgd", "0.1†", pytest.approx(mean, 0.05))
+    assert os.listdir("w/plots") == ["comparison.png"]
     flags = "--config=mine.py", f"--workdir=w/{first['workdir']}", "--config.steps=4"
     assert "already finished" in runs.call("train", *flags).stdout
 
@@ -530,11 +588,16 @@ def test_no_job_is_printed_if_one_cannot_run(line, flag, message):
     assert message in done.stderr
 
 
-def test_a_table_with_many_overrides_is_complete_in_80_columns(capsys):
-    overrides = dict.fromkeys("abcdefgh", "decentralized_adamw")
-    lines = [{"overrides": overrides, "eval/loss": 1.234, "eval/bleu": 27.71}, {"overrides": {}}]
-    Console(width=80).print(sweeps.table(lines))
-    assert {"h=decentralized_adamw", "27.71", "unfinished"} <= set(capsys.readouterr().out.split())
+@pytest.mark.slow
+def test_further_seeds_get_jobs_only_for_the_winner():
+    roles = {"data.validation_split": 0.25, "seed": 3}, {"seed": 1}
+    read([{"label": "a", RATE: rate} | role for role in roles for rate in (1e-4, 0.2)])
+    slow, fast = jobs()
+    assert run_job(slow).returncode == 0
+    assert jobs() == [fast]
+    assert run_job(fast).returncode == 0
+    [last] = jobs()
+    assert (f"{RATE}=0.2" in last, "seed=1" in last) == (True, True)
 
 
 @pytest.mark.slow

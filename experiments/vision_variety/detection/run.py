@@ -20,6 +20,7 @@ from experiments.vision_variety.detection import detector, precision, scenes
 from experiments.vision_variety.run import ALPHA, METHODS, MOMENTUM
 from jaxdec.data import partition
 from jaxdec.errors import TrainingDivergedError
+from jaxdec.studies.outcome import RATE
 
 HERE = pathlib.Path(__file__).parent
 NODES, BATCH, STEPS = 8, 256, 400
@@ -33,8 +34,6 @@ study = Study(
     HERE,
     jaxdec.default_config,
     {title: Cell(overrides, RATES) for title, overrides in VARIANTS.items()},
-    score="eval/ap",
-    tuning={"split": "validation"},
 )
 # These runs show whether a gap between the methods is due to the nodes' different data.
 CONTROLS = {
@@ -110,15 +109,17 @@ def tables() -> dict[str, str]:
     outcomes, results, scores, tuning = study.outcomes(), Results(HERE), [], []
 
     def validation_ap(overrides: dict[str, Any]) -> str:
-        ap = results.line(overrides)[study.score]
+        ap = results.line(overrides)[SCORES["AP"]]
         return "diverges" if math.isnan(ap) else f"{100 * ap:.1f}"
 
     for title, cell in study.cells.items():
         found = [100 * outcomes[title].values(name) for name in SCORES.values()]
-        gap = difference(100 * outcomes["DecentLaM"].values(study.score), found[0], 1)
+        gap = difference(100 * outcomes["DecentLaM"].values(SCORES["AP"]), found[0], 1)
         scores.append([title, *(mean_and_error(x, 1) for x in found), gap * (title != "DecentLaM")])
-        row = {x: validation_ap(cell.at(x, study.seeds[0]) | dict(study.tuning)) for x in RATES}
-        row[outcomes[title].rate] = f"**{row[outcomes[title].rate]}**"
+        row = {
+            x: validation_ap(cell.at(x, study.seeds[0]) | {"split": "validation"}) for x in RATES
+        }
+        row[outcomes[title].settings[RATE]] = f"**{row[outcomes[title].settings[RATE]]}**"
         control = validation_ap(CONTROLS[title]) if title in CONTROLS else ""
         tuning.append([title, *row.values(), control])
     return {

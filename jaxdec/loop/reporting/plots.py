@@ -13,6 +13,8 @@ import numpy as np
 from matplotlib import ticker
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.font_manager import FontProperties
+from matplotlib.textpath import TextToPath
 
 from jaxdec import storage
 from jaxdec.errors import warn_on_failure
@@ -302,24 +304,37 @@ def label_axes(axes: Axes, xlabel: str, ylabel: str, *, log: bool) -> None:
     axes.grid(alpha=0.25, linewidth=0.5)
 
 
-def add_legend(figure: Figure, location: Any = "outside upper center") -> None:
-    """Adds one legend for all panels, outside the axes so that it cannot cover a curve."""
+def add_legend(figure: Figure) -> None:
+    """Adds one legend above all panels. The figure grows, so that no entry or curve is hidden."""
     lines = {str(line.get_label()): line for axes in figure.axes for line in axes.lines}
     labels = [label for label in lines if not re.fullmatch(r"_child\d+", label)]  # No label.
+    width, height = figure.get_size_inches()
+    texts = [textwrap.fill(label, int(8 * width)) for label in labels]
+    widest = max((_width(line) for text in texts for line in text.splitlines()), default=0)
+    columns = max(1, min(3, int(72 * width // (widest + 45))))
     legend = figure.legend(
         [lines[label] for label in labels],
         [""] * len(labels),  # Matplotlib 3.9 would leave out those that begin with an underscore.
-        loc=location,
-        ncols=3 if "center" in location else 1,
+        loc="outside upper center",
+        ncols=columns,
         frameon=False,
         fontsize=9,
     )
-    for text, label in zip(legend.get_texts(), labels, strict=True):
-        text.set(text=textwrap.fill(label, 30), **AS_TEXT)
+    for entry, text in zip(legend.get_texts(), texts, strict=True):
+        entry.set(text=text, **AS_TEXT)
+    tallest = max((text.count("\n") + 1 for text in texts), default=1)
+    figure.set_figheight(height + 0.19 * (tallest * -(-len(texts) // columns) - 1))
+
+
+def _width(text: str) -> float:
+    """Returns the width of a line of the legend, in points."""
+    return TextToPath().get_text_width_height_descent(text, FontProperties(size=9), False)[0]
 
 
 def save_run(
-    folder: storage.Path, topology: Topology | changing.Changing, history: Sequence[dict[str, Any]]
+    folder: storage.Path,
+    topology: Topology | changing.Changing | None,
+    history: Sequence[dict[str, Any]],
 ) -> None:
     """Saves one PNG per metric in `folder`, one of the consensus distance, and one of the graph.
 
@@ -335,9 +350,9 @@ def save_run(
         save(folder, file_name, functools.partial(_plot_logged, name, values))
     if any("peers" in record for record in history):
         save(folder, "members", lambda: plot_members(history))
-    elif not isinstance(topology, changing.Changing):
+    elif isinstance(topology, Topology):
         save(folder, "topology", lambda: plot_topology(topology))
-    elif topology.n <= MOST_NODES:
+    elif topology is not None and topology.n <= MOST_NODES:
         rounds = min(topology.count, MOST_PANELS)
         save(folder, "topology", lambda: plot_topology(topology.tabulated(rounds)))
 

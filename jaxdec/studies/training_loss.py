@@ -1,0 +1,66 @@
+"""Computes the mean model's final loss on a fixed sample of all nodes' training data.
+
+It chooses a learning rate if there is no validation data. The losses that nodes log cannot, because
+on unequal data they reward models that drift apart.
+"""
+
+import itertools
+import json
+import math
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import numpy as np
+
+from jaxdec import storage
+from jaxdec._arrays import weighted_mean
+from jaxdec._typing import PyTree
+from jaxdec.data import sources
+from jaxdec.run.program import Program
+from jaxdec.run.run import Run
+from jaxdec.run.tasks.objective import REPORTED, WEIGHT
+from jaxdec.studies.outcome import TRAINING_LOSS
+from jaxdec.workdir import workdir
+
+FILE = "training_loss.json"
+EXAMPLES, MAX_STEPS = 2048, 64  # The sample consists of the batches of the first steps.
+Scorer = Callable[..., tuple[jax.Array, jax.Array]]
+
+
+def read(folder: storage.Path | None) -> dict[str, float]:
+    """Returns {TRAINING_LOSS: loss} if the workdir has it, and otherwise an empty dict."""
+    return {} if folder is None else workdir.read_or_empty(folder / FILE)
+
+
+def scorer(program: Program) -> Scorer:
+    """Returns a jitted function for the loss and the weight of each microbatch of some nodes."""
+    objective, parts = program.objective, program.settings.accumulate
+
+    def score(mean: PyTree, frozen: PyTree, step: Any, batch: PyTree) -> Any:
+        def of_microbatch(each: PyTree) -> Any:
+            at_step = objective.at_step(frozen, step)
+            metrics = objective(mean[0], mean[1], at_step, each, jax.random.key(0), train=False)[1]
+            return metrics[REPORTED], metrics.get(WEIGHT, 1.0)
+
+        def split(x: jax.Array) -> jax.Array:
+            return x if parts == 1 else x.reshape(len(x) * parts, -1, *x.shape[2:])
+
+        return jax.lax.map(of_microbatch, jax.tree.map(split, batch))
+
+    return jax.jit(score)
+
+
+def compute(run: Run, mean: PyTree, score: Scorer, folder: storage.Path | None) -> dict[str, float]:
+    """Like `read`, given the mean model's parameters and statistics. All processes must call it."""
+    settings = run.settings
+    steps = min(math.ceil(EXAMPLES / settings.batch_size), MAX_STEPS, settings.steps)
+    batches = sources.drawn(run.data.node_batches(run.data.own_nodes, steps))
+    shared = jax.device_put((mean, run.program.model.frozen, np.int32(settings.steps)))
+    scores = [np.array(score(*shared, x), float) for x in itertools.islice(batches, steps)]
+    own = json.dumps(np.concatenate(scores, axis=1).tolist())
+    losses, weights = np.concatenate(list(map(json.loads, run.processes.gather(own))), axis=1)
+    found = {TRAINING_LOSS: float(weighted_mean(losses, weights))}
+    if folder is not None and run.processes.is_first:
+        workdir.write_json(folder / FILE, found)
+    return found
