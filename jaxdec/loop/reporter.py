@@ -240,7 +240,7 @@ class Reporter:
             self.is_stopped = callbacks(
                 step,
                 lambda: self._evaluation.mean_model(
-                    *state.evaluated(), self._run.program.node_weights(state)
+                    *state.evaluated, self._run.program.node_weights(state)
                 ),
                 any_process,
                 RunningNodes(self._run.program, state),
@@ -260,7 +260,7 @@ class Reporter:
     def start_evaluation(self, state: TrainState) -> None:
         """Starts to evaluate the current state. The next call of `evaluate` takes the result."""
         self._started = self._evaluation.start(
-            *state.evaluated(), self.step, self._run.program.node_weights(state)
+            *state.evaluated, self.step, self._run.program.node_weights(state)
         )
 
     def evaluate(self, step: int, state: TrainState, sent: float) -> None:
@@ -269,9 +269,7 @@ class Reporter:
         At the last step, it also computes the task's expensive final metrics, such as BLEU.
         """
         if self._started is None:
-            scores = self._evaluation(
-                *state.evaluated(), step, self._run.program.node_weights(state)
-            )
+            scores = self._evaluation(*state.evaluated, step, self._run.program.node_weights(state))
         else:
             scores = self._started()
             self._started = None

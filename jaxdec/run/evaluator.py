@@ -92,7 +92,7 @@ class Evaluator:
         """
         if self.scores is None:
             return {}
-        mean = evaluation.mean_model(*state.evaluated(), self.program.node_weights(state))
+        mean = evaluation.mean_model(*state.evaluated, self.program.node_weights(state))
         scores = self.scores(self.program.model.bind(*mean, self.program.model.frozen))
         return {f"eval/{name}": score for name, score in scores.items()}
 

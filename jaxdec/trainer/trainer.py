@@ -258,7 +258,7 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
     state, _ = restore.load_resized(source, like, run.program.placement, "mean")
     evaluation = run.evaluator.create()
     scores = evaluation(
-        *state.evaluated(), int(state.step), run.program.node_weights(state)
+        *state.evaluated, int(state.step), run.program.node_weights(state)
     ) | run.evaluator.final_scores(evaluation, state)
     scores = {name: x for name, x in scores.items() if not isinstance(x, Lines)}
     return {"step": saved.step} | {name: np.asarray(v).tolist() for name, v in scores.items()}

@@ -1,7 +1,7 @@
 """The state of a run."""
 
+import functools
 import re
-from collections.abc import Callable
 from typing import Any
 
 import flax.struct
@@ -37,20 +37,20 @@ class TrainState:
         """The field `push_weight` of each node's optimizer, if any. See `Program.node_weights`."""
         return push_weights(self.opt_state, self.params)
 
-    def evaluated(self, read: Callable[[Any], Any] = lambda x: x) -> tuple[PyTree, PyTree]:
-        """Returns the nodes' models: their `evaluation_point`, and their statistics.
+    @functools.cached_property
+    def evaluated(self) -> tuple[PyTree, PyTree]:
+        """The nodes' models: their `evaluation_point`, and their statistics.
 
-        `read` is first applied to each array that is needed.
+        It is computed once, because an MPI process finds their mean again by these arrays.
         """
         arrays = array_names.named_leaves({"params": self.params, "opt_state": self.opt_state})
         sources = evaluation_point.sources(arrays)
 
         def weights(name: str, y: Any) -> Any:
-            others = [read(arrays[each]) for each in sources.get(name, ())]
-            return evaluation_point.of(read(y), *others) if others else read(y)
+            others = [arrays[each] for each in sources.get(name, ())]
+            return evaluation_point.of(y, *others) if others else y
 
-        params = array_names.map_named(weights, {"params": self.params})["params"]
-        return params, jax.tree.map(read, self.statistics)
+        return array_names.map_named(weights, {"params": self.params})["params"], self.statistics
 
 
 def push_weights(opt_state: PyTree, params: PyTree = None) -> Any:

@@ -124,6 +124,9 @@ def check_over_mpi(folder):
         for workdir in (None, folder.with_name(check.__name__)):
             check(engine="host", workdir=workdir)
     check_fp8_maxima(engine="host", algorithm="allreduce")
+    check_callbacks_of_asynchronous_schedule_free()
+    for engine in ("host", "async"):
+        check_complex_consensus(engine=engine)
     # Asynchronous processes may apply more gradients than the steps call for.
     for engine, name, atol in (("host", "awc_dmsgd", 1e-6), ("async", "dmsgd", 1)):
         result = fit(masked(), masked_loss, name, test=X, engine=engine, **named)
@@ -190,6 +193,28 @@ def check_fp8_maxima(**fields):
     expected = [2 if "algorithm" in fields else 1, 2, 2]
     close([largest_input(model.variables) / first for model in models], expected)
     return 2 * first
+
+
+def check_callbacks_of_asynchronous_schedule_free():
+    """Only one process runs callbacks, so it must not need the others for the mean model."""
+
+    def loss(w, x):
+        return ((x @ w - 1) ** 2).mean()
+
+    def compare(progress):
+        close(loss(progress.model, X), progress.history["eval/loss"][progress.step])
+
+    tx, fields = optax.contrib.schedule_free_sgd(0.01), dict(test=X, eval_every=2, engine="async")
+    result = fit(np.ones(2, "f"), loss, tx, callbacks=[compare], **fields)
+    close(result.summary["eval/loss"], loss(result.model, X))
+
+
+def check_complex_consensus(**fields):
+    """The nodes differ in their imaginary parts."""
+    train = jaxdec.each_node(lambda node: X + node)
+    start, fields = np.zeros(1, np.complex64), fields | {"train": train, "test": X}
+    result = fit(start, lambda w, x: w.imag.sum() * x.mean(), optax.sgd(0.1), **fields)
+    close(result.summary["consensus_distance"], abs(result.node(0) - result.node(1))[0] / 2)
 
 
 def check_schedule_free(**fields):

@@ -37,12 +37,6 @@ TEST, *BATCHES = (
     {name: RNG.normal(size=(ROWS, 2, WIDTH)).astype(np.float32) for name in "xy"}
     for _ in range(1 + STEPS * NODES)
 )
-REFUSALS = (
-    "need one gradient per example",
-    "would undo every average",
-    "set learned_state='shared'",
-    "give the loss the argument train",
-)
 ARGUMENTS = {"learning_rate": 0.02, "key": 0, "l2_norm_clip": 1.0, "noise_multiplier": 0.0}
 ARGUMENTS |= dict.fromkeys(("base_optimizer", "inner", "optimizer"), optax.sgd(0.02))
 ARGUMENTS["adv_optimizer"] = optax.sgd(0.01)
@@ -209,6 +203,20 @@ def pattern(masks):
     return (masks[:, None] == masks).tolist()
 
 
+def refusals(case):
+    """Returns the messages with which `fit` may refuse this case."""
+    kinds = {layer.kind for layer in case.spec.layers}
+    has_mode = case.spec.rate > 0 or kinds & {"batch_norm", "codebook"}
+    lacks_mode = has_mode and case.form != "nnx" and not case.takes_train
+    reasons = {
+        "need one gradient per example": case.optimizer == "dpsgd",
+        "would undo every average": not case.all_reduces,
+        "set learned_state='shared'": "codebook" in kinds and case.learned_state is None,
+        "give the loss the argument train": lacks_mode,
+    }
+    return [message for message, applies in reasons.items() if applies]
+
+
 def check(case, folder):
     tx, batches = make_optimizer(case), batches_of(case, 0)
     if any(x.dtype == np.uint32 for _, x in arrays(tx.init(_toy(case)))):
@@ -225,10 +233,12 @@ def check(case, folder):
             else:
                 early, result = {}, run(steps=STEPS)
     except ConfigError as error:
-        if not re.fullmatch(f".*({'|'.join(REFUSALS)}).*", str(error)) or os.listdir(folder):
+        is_expected = any(re.fullmatch(f".*{each}.*", str(error)) for each in refusals(case))
+        if not is_expected or os.listdir(folder):
             raise
         print("refused:", error)
         return
+    assert "set learned_state='shared'" not in refusals(case)
 
     def logged(name):
         return np.array([*early.get(name, {}).values(), *result.history[name].values()])

@@ -56,7 +56,7 @@ class MpiEvaluation(Evaluation):
         mean, _ = self._host_mean(params, statistics)
 
         def squared(x: np.ndarray, mean: np.ndarray) -> float:  # ∞ − ∞ would be NaN.
-            return float(np.square(np.subtract(x, mean, np.zeros_like(x), where=x != mean)).sum())
+            return float((abs(np.subtract(x, mean, np.zeros_like(x), where=x != mean)) ** 2).sum())
 
         own = sum(
             jax.tree.leaves(jax.tree.map(lambda x, m: squared(np.asarray(x), m), params, mean))
@@ -133,14 +133,13 @@ def _average(world: World, tree: PyTree) -> PyTree:
         lambda every: stacking.mean(jax.tree.map(lambda *xs: np.concatenate(xs), *every)),
     )
     means = [np.asarray(sums.get(i, counters[i]), x.dtype) for i, x in enumerate(leaves)]
-    maxima = largest(
-        world, {name: x[0] for name, x in by_name(tree).items() if is_overwritten(name)}
-    )
-    return replaced(jax.tree.unflatten(structure, means), maxima)
+    own = jax.tree.map(lambda x: x[0], tree)
+    return with_maxima(world, jax.tree.unflatten(structure, means), own)
 
 
-def largest(world: World, arrays: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
-    """Returns the maxima of FP8 scales over all MPI processes, which have the same names."""
-    if not arrays:
-        return {}
-    return world.reduce(arrays, lambda every: jax.tree.map(lambda *xs: np.max(xs, 0), *every))
+def with_maxima(world: World, mean: PyTree, own: PyTree) -> PyTree:
+    """Gives the mean model the maxima of the FP8 scales in each MPI process's `own` model."""
+    scales = {name: x for name, x in by_name(own).items() if is_overwritten(name)}
+    if scales:
+        scales = world.reduce(scales, lambda every: jax.tree.map(lambda *xs: np.max(xs, 0), *every))
+    return replaced(mean, scales)

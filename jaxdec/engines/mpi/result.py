@@ -11,10 +11,9 @@ from jaxdec import storage
 from jaxdec._arrays import tree_bytes
 from jaxdec.distributed.world import World
 from jaxdec.engines.mpi.checkpoints import find_latest
-from jaxdec.engines.mpi.evaluation import largest
+from jaxdec.engines.mpi.evaluation import with_maxima
 from jaxdec.errors import CheckpointError, warn
 from jaxdec.loop.results.collect import Model
-from jaxdec.models.adapters.base import by_name, is_overwritten, replaced
 from jaxdec.run.evaluator import Evaluator
 from jaxdec.run.program import Program
 from jaxdec.workdir import array_names
@@ -49,11 +48,11 @@ def _host_memory() -> int:
 
 def from_memory(evaluator: Evaluator, world: World, state: TrainState) -> tuple[Model, Model]:
     """Returns the stacked models of all nodes, and their mean. All processes must call this."""
-    leaves, structure = jax.tree.flatten(own := state.evaluated())
+    leaves, structure = jax.tree.flatten(state.evaluated)
     gathered = dict(world.all_gather((world.rank, leaves)))
     rows = [gathered.get(i, gathered[world.members[0]]) for i in range(world.size)]
     stacked = jax.tree.unflatten(structure, jax.tree.map(lambda *xs: np.concatenate(xs), *rows))
-    return stacked, jax.device_get(evaluator.create().mean_model(*own))
+    return stacked, jax.device_get(evaluator.create().mean_model(*state.evaluated))
 
 
 def from_workdir(
@@ -77,10 +76,7 @@ def from_workdir(
     # A finished elastic run may be opened by a job of another size.
     sources = [rank % saved.nodes for rank in range(world.size)]
     held = {sources[world.rank]: model(saved.read(like, sources))}
-    own = by_name(held[sources[world.rank]][1])
-    maxima = largest(world, {name: x for name, x in own.items() if is_overwritten(name)})
-    params, statistics = model(saved.read(like, None))
-    statistics = replaced(statistics, maxima)
+    params, statistics = with_maxima(world, model(saved.read(like, None)), *held.values())
     if evaluator.program.settings.recalibrate_batches:
         placed = evaluator.program.placement.replicate(params, evaluator.program.state_specs.params)
         statistics = evaluator.create().recalibrate(placed, statistics)

@@ -68,7 +68,7 @@ def collect_result(
     """
     states = None
     if isinstance(saved, TrainState):
-        stacked = saved.evaluated()
+        stacked = saved.evaluated
         nodes, mean = gathered or _to_host(
             (stacked, run.evaluator.create().mean_model(*stacked, run.program.node_weights(saved)))
         )

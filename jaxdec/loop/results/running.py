@@ -24,7 +24,7 @@ class RunningNodes:
 
     def model(self, node: int) -> Any:
         program = self._program
-        arrays = self._state.evaluated(lambda x: self._copy(x, node))
+        arrays = self._copy(self._state.evaluated, node)
         return program.model.bind(
             *shard_locally(arrays, program.model_shards), program.model.frozen
         )
