@@ -16,7 +16,7 @@ from jaxdec.run import balance
 
 jaxdec.initialize()
 measure, seconds = balance.microbatch_seconds, 1 + 2 * jax.process_index()
-balance.microbatch_seconds = lambda run: (measure(run) > 0) * np.float32(seconds)
+balance.microbatch_seconds = lambda *args: (measure(*args) > 0) * np.float32(seconds)
 result = jaxdec.fit(
     np.zeros(32, "f"), lambda w, rows: -w[rows].mean(), train=np.arange(32),
     optimizer=optax.sgd(8.0), nodes=2, topology="complete", batch_size=8, accumulate=2,

@@ -5,7 +5,7 @@ import types
 
 from jaxdec import __main__
 from jaxdec.distributed import control_sockets, hosts
-from jaxdec.engines import spmd
+from jaxdec.loop import lockstep
 
 
 def report_step(step):
@@ -16,5 +16,5 @@ def report_step(step):
 
 if __name__ == "__main__":
     control_sockets.HANGS = 3
-    spmd.hosts = types.SimpleNamespace(**vars(hosts) | {"report_step": report_step})
+    lockstep.hosts = types.SimpleNamespace(**vars(hosts) | {"report_step": report_step})
     __main__.start()

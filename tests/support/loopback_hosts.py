@@ -39,7 +39,7 @@ def free_port():
 class HostPair:
     """Runs training, or another command with a config, on two hosts with four devices each."""
 
-    def __init__(self, folder, command="train", output="workdir", **fields):
+    def __init__(self, folder, command="train", output="workdir", module="jaxdec", **fields):
         address = "--coordinator=host0:9999"
         flags = [f"--config.{key}={value}" for key, value in (FIELDS | fields).items()]
         run = ["--config=configs/quickstart.py", f"--{output}={folder}", *flags]
@@ -47,7 +47,7 @@ class HostPair:
         self._cluster = Cluster(shared=[folder.parent])
         self.processes = [
             host.start(
-                *[sys.executable, "-m", "jaxdec", command, *run, address],
+                *[sys.executable, "-m", module, command, *run, address],
                 *["--processes=2", f"--process={i}"],
                 cwd=ROOT,
                 env={"JAX_NUM_CPU_DEVICES": "4"},

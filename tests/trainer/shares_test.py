@@ -258,7 +258,7 @@ def test_another_engine_refuses_counts():
 
 
 def measured(monkeypatch, seconds):
-    monkeypatch.setattr(balance, "microbatch_seconds", lambda run: np.array(seconds))
+    monkeypatch.setattr(balance, "microbatch_seconds", lambda *_: np.array(seconds))
     run = built(lift="mesh", node_microbatches="measured", accumulate=5, batch_size=40)
     return balance.with_measured_shares(run).program.shares
 
@@ -284,7 +284,7 @@ def test_measured_times_give_counts_and_advice(seconds, counts, advice, monkeypa
 def test_measuring_changes_no_state_and_uses_no_data(seconds, monkeypatch):
     measure = balance.microbatch_seconds
     monkeypatch.setattr(balance, "SECONDS", 0)
-    monkeypatch.setattr(balance, "microbatch_seconds", lambda run: (measure(run) > 0) * seconds)
+    monkeypatch.setattr(balance, "microbatch_seconds", lambda *x: (measure(*x) > 0) * seconds)
     found = fit(noisy, lift="mesh", node_microbatches="measured")
     given = fit(noisy, lift="mesh", node_microbatches=COUNTS if len(set(seconds)) > 1 else None)
     np.testing.assert_array_equal(models(found), models(given))
@@ -299,7 +299,7 @@ def test_a_model_with_state_frozen_parameters_and_a_step_is_measured_and_trains(
     layers = nnx.Linear(3, 3, rngs=rngs), nnx.BatchNorm(3, rngs=rngs), nnx.Dropout(0.5, rngs=rngs)
     seconds = [10, 2, 5, 2.5]
     monkeypatch.setattr(balance, "SECONDS", 0)
-    monkeypatch.setattr(balance, "microbatch_seconds", lambda run: (measure(run) > 0) * seconds)
+    monkeypatch.setattr(balance, "microbatch_seconds", lambda *x: (measure(*x) > 0) * seconds)
     fields = options(lift="mesh", node_microbatches="measured", trainable=nnx.PathContains("scale"))
     result = jaxdec.fit(nnx.Sequential(*layers), loss, **fields)
     assert result.summary["node_microbatches"] == list(COUNTS)
@@ -334,7 +334,7 @@ def test_the_recipe_measures_and_resumes_workdirs_without_the_field(tmp_path):
 def test_the_command_line_takes_counts_and_measures(given, counts, tmp_path, monkeypatch):
     measure = balance.microbatch_seconds
     monkeypatch.setattr(balance, "SECONDS", 0)
-    monkeypatch.setattr(balance, "microbatch_seconds", lambda run: (measure(run) > 0) * [1, 3])
+    monkeypatch.setattr(balance, "microbatch_seconds", lambda *x: (measure(*x) > 0) * [1, 3])
     fields = {"nodes": 2, "accumulate": 2, "steps": 2, "lift": "mesh", "node_microbatches": given}
     flags = [f"--config.{name}={value}" for name, value in fields.items()]
     done = runs.call("train", "--config=quickstart", f"--workdir={tmp_path}", *flags)
