@@ -2,9 +2,10 @@
 
 import dataclasses
 import functools
+import itertools
 import math
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Literal, Protocol, TypeAlias
+from typing import Any, Literal, NamedTuple, Protocol, TypeAlias
 
 import numpy as np
 
@@ -21,14 +22,24 @@ class NodeReader(Protocol):
     def optimizer_state(self, node: int) -> Any: ...
 
 
+class _Watch(NamedTuple):
+    """What `_since_best` knows about a metric after reading the history up to `step`."""
+
+    step: int
+    best: float = math.inf
+    since_best: int = 0
+    unused: float | None = None  # The latest value, if no evaluation has counted it.
+
+
 class Progress:
     """The state of a run after an evaluation, as passed to each callback.
 
     Attributes:
       step: The number of completed steps.
       metrics: The latest value of every training and test metric.
-      history: Every metric as `{step: value}`, including the steps before a resume. Test metrics
-        from before a change of the scoring, such as another `eval_examples`, are left out.
+      history: Every metric as `{step: value}` in the order of the steps, including those before a
+        resume. Test metrics from before a change of the scoring, such as another `eval_examples`,
+        are left out. The run keeps adding to it, so copy what you want to keep or change.
       logged: The numbers that callbacks have passed to `log` at this step.
       stops: Whether a callback has called `stop`.
       keeps_model: Whether a callback has called `keep_model`.
@@ -48,8 +59,9 @@ class Progress:
         self.step, self.history, self._model = step, history, model
         self._reader, self._reserved = reader, reserved
         self.logged: dict[str, float] = {}
-        self.metrics = {name: values[max(values)] for name, values in history.items()}
+        self.metrics = {name: values[next(reversed(values))] for name, values in history.items()}
         self.stops = self.keeps_model = False
+        self._watches: dict[Any, _Watch] = {}  # A run keeps them for as long as `history`.
 
     @functools.cached_property
     def model(self) -> Any:
@@ -217,13 +229,20 @@ def _since_best(
             + errors.suggestion(metric, scalars)
         )
     values, evaluations = progress.history[metric], progress.history["consensus_distance"]
-    best, count, is_new = math.inf, 0, False
-    value: float | None = None
-    for step in sorted(x for x in {*values, *evaluations} if x > after):
+    key, is_new = (metric, mode, min_delta, after), False
+    watch = progress._watches.get(key, _Watch(after))
+    for step in sorted({*_steps_after(watch.step, values), *_steps_after(watch.step, evaluations)}):
+        progress._watches[key] = watch  # The latest step can still get values, so it is read again.
+        _, best, count, value = watch
         value = _sign(metric, mode) * values[step] if step in values else value
         if step in evaluations:
             is_new = value is not None
             if value is not None:
                 best, count = (value, 0) if value < best - min_delta else (best, count + 1)
             value = None
-    return count if is_new else None
+        watch = _Watch(step, best, count, value)
+    return watch.since_best if is_new else None
+
+
+def _steps_after(step: int, values: dict[int, Any]) -> list[int]:
+    return list(itertools.takewhile(lambda each: each > step, reversed(values)))

@@ -26,6 +26,38 @@ from jaxdec.run.evaluator import Evaluator
 from jaxdec.workdir import array_names, best
 
 
+class _History:
+    """What callbacks see of a log's records. It reads each of them only once.
+
+    Attributes:
+      values: Every metric as `{step: value}`, in the order of the steps.
+      reserved: The names that the run logs itself.
+      outdated_until: As in `Progress`.
+      watches: What the built-in callbacks have derived from `values`.
+    """
+
+    def __init__(self, records: list[dict[str, Any]]):
+        self._records, self._count, self._step = records, 0, -1
+        self.values: dict[str, dict[int, Any]] = {}
+        self.reserved = {"steps", OUTDATED, LOGGED}
+        self.outdated_until = -1
+        self.watches: dict[Any, Any] = {}
+
+    def updated(self, records: list[dict[str, Any]]) -> "_History":
+        """Adds the new records, or starts anew if the log has changed at an earlier step."""
+        new = sorted(records[self._count :], key=lambda record: record["step"])
+        if records is not self._records or (new and new[0]["step"] < self._step):
+            return _History(records).updated(records)
+        for record in new:
+            self._count, self._step = self._count + 1, record["step"]
+            self.reserved.update(() if LOGGED in record else record)
+            if OUTDATED in record:
+                self.outdated_until = self._step
+        for name, values in history_of(map(_comparable, new)).items():
+            self.values.setdefault(name, {}).update(values)
+        return self
+
+
 class CallbackRunner:
     """Runs the callbacks after an evaluation.
 
@@ -47,6 +79,7 @@ class CallbackRunner:
         self._callbacks, self._folder, self._log = callbacks, folder, log
         self._evaluator, self._program = evaluator, evaluator.program
         self._checkpoint_steps = checkpoint_steps
+        self._history = _History(log.history)
         self.best: best.Best | None = None
 
     def __call__(
@@ -83,10 +116,9 @@ class CallbackRunner:
                 program.model.frozen,
             )
 
-        records = self._log.history
-        reserved = {"steps", OUTDATED, LOGGED}.union(*(x for x in records if LOGGED not in x))
-        progress = Progress(step, history_of(map(_comparable, records)), model, nodes, reserved)
-        progress.outdated_until = self._outdated_until()
+        self._history = history = self._history.updated(self._log.history)
+        progress = Progress(step, history.values, model, nodes, history.reserved)
+        progress.outdated_until, progress._watches = history.outdated_until, history.watches
         try:
             for callback in self._callbacks:
                 if _is_true(callback(progress)):
@@ -148,7 +180,7 @@ class CallbackRunner:
     def rescore_best(self, read: Callable[[storage.Path | None], best.Best | None]) -> None:
         """Evaluates the kept model again if its scores are outdated. See `inherit_best`."""
         log, any_process = self._log, self._program.processes.any
-        if not any_process(self._outdated_until() >= 0):
+        if not any_process(any(OUTDATED in each for each in log.history)):
             return
         kept = read(self._folder)
         if (
@@ -163,9 +195,6 @@ class CallbackRunner:
                 mean = jax.tree.map(to_host, evaluation.mean_model(*stacked))
                 self._keep(best.Best(kept.step, array_names.named_leaves(mean)))
             self._record(kept.step, evaluation(*stacked, kept.step), log.history)
-
-    def _outdated_until(self) -> int:
-        return max((each["step"] for each in self._log.history if OUTDATED in each), default=-1)
 
     def _stacked(self, kept: best.Best) -> tuple[PyTree, PyTree]:
         program = self._program

@@ -2,6 +2,7 @@
 
 import contextlib
 import io
+import itertools
 import json
 import math
 import time
@@ -356,7 +357,8 @@ class RunLog:
 
     def from_callbacks(self, step: int, numbers: Mapping[str, float]) -> None:
         """Logs the numbers of `Progress.log`, except those that a resumed run has logged before."""
-        known = logged_by_callbacks(each for each in self.history if each["step"] == step)
+        records = itertools.takewhile(lambda each: each["step"] >= step, reversed(self.history))
+        known = logged_by_callbacks([each for each in records if each["step"] == step][::-1])
         if new := {name: x for name, x in numbers.items() if known.get(name) != {step: x}}:
             self._write({"step": step, **new}, marks={LOGGED: 1})
 
