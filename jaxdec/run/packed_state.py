@@ -93,6 +93,7 @@ class Packing:
       placement: The run's placement.
       specs: The PartitionSpecs of one node's state. An array that they shard stays apart.
       like: The shapes and shardings of the run's state.
+      sends_first: Whether the step gossips the parameters before it has their gradient.
 
     Attributes:
       step: The jitted step of all nodes, which takes and returns a `PackedState`.
@@ -105,6 +106,7 @@ class Packing:
         placement: Placement,
         specs: TrainState,
         like: TrainState,
+        sends_first: bool,
     ):
         def for_all_nodes(method: Callable[..., Any]) -> Any:
             stacked = jax.vmap(method, in_axes=(None, 0), axis_size=placement.n)
@@ -113,7 +115,10 @@ class Packing:
         split = _split_for_gpus if placement.platform == "gpu" else Layout.split
 
         def packed_step(packed: PackedState, *others: Any, phase: Any) -> Any:
-            state, metrics = node_step(_unpacked(packed, split), *others, phase=phase)
+            state = _unpacked(packed, split)
+            if sends_first and placement.platform == "gpu":
+                state = dataclasses.replace(state, params=jax.tree.map(_copied_first, state.params))
+            state, metrics = node_step(state, *others, phase=phase)
             return _packed(state, Layout.of(state, specs, node_axes=0), Layout.join), metrics
 
         self._specs = specs
@@ -156,6 +161,14 @@ def _split_for_gpus(layout: Layout, buffers: Sequence[jax.Array]) -> list[list[j
             start = end
 
     return [list(split(*each)) for each in zip(buffers, layout.groups, strict=True)]
+
+
+def _copied_first(x: jax.Array) -> jax.Array:
+    """Makes XLA copy a vector out of its buffer before any layer reads it.
+
+    Gossip needs that copy. XLA would make it in the layer's kernel, for which gossip would wait.
+    """
+    return lax.optimization_barrier(x) if x.ndim <= 1 else x
 
 
 def _without_step(state: TrainState) -> tuple[PyTree, PyTree, PyTree]:

@@ -195,7 +195,9 @@ class Program:
         )
         if placement.mesh is None or packed_state.PASS in self.settings.disable_passes:
             return lifted, None
-        return lifted, Packing(step, others, placement, self.state_specs, self.abstract_state())
+        algorithm, like = self.settings.algorithm, self.abstract_state()
+        sends_first = algorithm.gossips and not (algorithm.waits_for_gradient or self.settings.sync)
+        return lifted, Packing(step, others, placement, self.state_specs, like, sends_first)
 
     def _node_step(self) -> NodeStep:
         """Returns one node's step, with its transfers arranged for the run's devices."""
