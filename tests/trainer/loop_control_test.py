@@ -14,7 +14,9 @@ import pytest
 
 import jaxdec
 from jaxdec.errors import ConfigError
+from jaxdec.loop import callbacks
 from jaxdec.loop.callbacks import Progress
+from jaxdec.loop.reporting import callback_runner
 from tests.support import runs
 from tests.support.cluster import Cluster
 from tests.support.scalar_problem import TARGETS, ZERO, fit, loss
@@ -66,6 +68,18 @@ def test_patience_counts_evaluations_without_improvement(values, options, stops)
     progress = Progress(len(values), history, None)
     jaxdec.EarlyStopping(patience=2, **options)(progress)
     assert progress.stops == stops
+
+
+def test_callbacks_read_each_record_a_few_times_at_most(monkeypatch):
+    records, steps = [], []
+    comparable, after = callback_runner._comparable, callbacks._steps_after
+    monkeypatch.setattr(
+        callback_runner, "_comparable", lambda x: records.append(x) or comparable(x)
+    )
+    monkeypatch.setattr(callbacks, "_steps_after", lambda *x: steps.extend(after(*x)) or after(*x))
+    fit(steps=50, log_every=1, eval_every=1, callbacks=[jaxdec.KeepBest()])
+    assert len(records) == 2 * 50
+    assert len(steps) <= 4 * 50
 
 
 @pytest.mark.usefixtures("interruptible")
