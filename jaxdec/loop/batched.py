@@ -203,7 +203,7 @@ class Programs:
         each = state, self._run.program.abstract_batch(), own
         states, batches, owns = jax.eval_shape(_stack, [each] * max(count, self.width))
         available -= count * tree_bytes(state)  # The runs keep their initial states.
-        phases = set(self._run.program.phases[: self._run.settings.steps])
+        phases = set(self._run.program.step_phases[: self._run.settings.steps])
         steps = (self.step_all.lower(states, batches, frozen, owns, phase=t) for t in phases)
         return all(footprint.peak(footprint.buffers(x.compile())) <= available for x in steps)
 
@@ -262,7 +262,7 @@ class BatchedRuns:
         runs = [context.run for context in contexts]
         self._states: Any = [context.state for context in contexts]
         self._count = len(runs)
-        self._phases = runs[0].program.phases
+        self._phases = runs[0].program.step_phases
         self._step_all: Callable[..., Any] | None = None
         self.loop: step_loop.StepLoop | None = None
         self._choose_step(runs, rates, programs)
@@ -302,7 +302,7 @@ class BatchedRuns:
             # Other generators draw different numbers under `vmap`.
             and jax.random.key_impl(jax.random.key(0)) == "threefry2x32"
             and one.is_one_program(
-                states[0], batch, frozen[0], own[0], phase=first.program.phases[0]
+                states[0], batch, frozen[0], own[0], phase=first.program.step_phases[0]
             )
             and programs.fits(len(runs), states[0], frozen[0], own[0])
         ):
@@ -312,7 +312,7 @@ class BatchedRuns:
         else:
             self._steps = [_bound(one, *others) for others in self._others]
 
-    def phase(self, step: int) -> int:
+    def phase(self, step: int) -> Any:
         return 0 if self.loop else self._phases[step % len(self._phases)]
 
     def load(self, run: int, step: int, count: int) -> data.Batch:

@@ -24,6 +24,7 @@ from jaxdec.run.run_data import RunData
 from jaxdec.workdir.state import TrainState
 from jaxdec.xla import footprint
 from jaxdec.xla.dispatch import Lifted
+from jaxdec.xla.jaxprs import has_convolution
 from jaxdec.xla.per_node import Simulated
 from jaxdec.xla.small_programs import SmallProgram
 
@@ -58,7 +59,12 @@ def suits(
     if tree_bytes(program.abstract_batch()) > MAX_BATCH_BYTES:
         return False
     batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), program.abstract_batch())
-    return step.is_one_program(state, batch, *others, phase=program.phases[0])
+    arguments, phase = (state, batch, *others), program.step_phases[0]
+    if not step.is_one_program(*arguments, phase=phase):
+        return False
+    # On a CPU, the convolutions of vmapped nodes take twice as long inside a loop.
+    is_cpu = program.placement.platform == "cpu"
+    return not (is_cpu and has_convolution(step.trace(*arguments, phase=phase).jaxpr.eqns))
 
 
 def check_memory(program: Program, run_data: RunData) -> "StepLoop | None":
@@ -70,7 +76,7 @@ def check_memory(program: Program, run_data: RunData) -> "StepLoop | None":
     step, state = program.train_step(), program.abstract_state()
     others = step.abstract_others()
     if not suits(program, run_data, step.lifted, state, *others):
-        size = device_memory.of_steps(program, program.phases[: program.settings.steps])
+        size = device_memory.of_steps(program, program.step_phases[: program.settings.steps])
         device_memory.check(program, size=size)
         return None
     loop = StepLoop(step.lifted, program)
@@ -116,8 +122,7 @@ class StepLoop:
         self._batch = program.abstract_batch()
         distinct, branches = np.unique(program.phases, return_inverse=True)
         steps = [functools.partial(step, phase=phase) for phase in distinct.tolist()]
-        if len(steps) > 1 and settings.sync is None and not program.algorithm.has_method:
-            # Only gossip depends on the phase, so the rest of the step is compiled once.
+        if len(steps) > 1 and program.can_trace_phase:  # All but gossip is then compiled once.
             steps = [functools.partial(step, phase=program.phases)]
             branches = np.zeros(1, int)
 
@@ -242,8 +247,9 @@ class SingleRun:
     def note(self) -> str | None:
         return self._step.note
 
-    def phase(self, step: int) -> int:
-        return 0 if self.loop else self._run.program.phases[step % len(self._run.program.phases)]
+    def phase(self, step: int) -> Any:
+        phases = self._run.program.step_phases
+        return 0 if self.loop else phases[step % len(phases)]
 
     def load(self, run: int, step: int, count: int) -> data.Batch:
         return self._load(step, count)

@@ -75,7 +75,7 @@ def needed(program: Program) -> int:
     """
     settings, model = program.settings, program.model
     if settings.traits.is_one_program:
-        return of_steps(program, program.phases[:1])
+        return of_steps(program, program.step_phases[:1])
     if settings.traits.uses_hub:
         return peak(buffers(peer_step.lower(program).compile()))
     longest = program.abstract_batch(program.batch_shapes - 1)
@@ -92,7 +92,7 @@ def needed(program: Program) -> int:
     return (peak(buffers(compiled)) + tree_bytes(state)) // settings.mesh.devices_per_node
 
 
-def of_steps(program: Program, phases: Iterable[int]) -> int:
+def of_steps(program: Program, phases: Iterable[Any]) -> int:
     """Returns the bytes for the largest of some steps, which then need no second compilation."""
     phases = sorted(set(phases))
     if cache.is_shared():
@@ -144,7 +144,7 @@ def _may_fit_beyond_limit(program: Program, size: int) -> bool:
     if not program.settings.traits.is_one_program:
         return True
     step, inputs = _largest_step(program)
-    phase = program.phases[0]
+    phase = program.step_phases[0]
     if isinstance(step, Simulated) and not step.is_one_program(*inputs, phase=phase):
         return True
     block = buffers(step.lower(*inputs, phase=phase).compile())["temporary"]

@@ -79,7 +79,7 @@ def test_a_loop_computes_what_single_steps_do(source, options, counts):
 def test_each_algorithm_follows_the_topology_in_a_loop(name, counts):
     options = dict(optimizer=name, algorithm={"learning_rate": 0.01} | NEEDED.get(name, {}))
     options |= dict(test=None, steps=9)
-    expected = fit(disable_passes="step_loop", **options)
+    expected = fit(disable_passes="step_loop,shared_executables", **options)
     np.testing.assert_allclose(fit(**options).node(2), expected.node(2), 1e-5)
     assert counts
 
@@ -125,6 +125,15 @@ def test_the_bits_do_not_depend_on_where_calls_begin(tmp_path):
 )
 def test_other_runs_take_single_steps(options, counts):
     assert fit(steps=3, test=None, **options).summary["steps"] == 3
+    assert not counts
+
+
+def test_convolutions_stay_out_of_the_loop_on_a_cpu(counts):
+    def convolving(w, x):
+        return jax.numpy.convolve(x[0], w).sum()
+
+    fields = dict(train=X, nodes=4, batch_size=4, steps=2, lift="simulate", verbose=False)
+    assert jaxdec.fit(np.ones(2, "f"), convolving, **fields).summary["steps"] == 2
     assert not counts
 
 

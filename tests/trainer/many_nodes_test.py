@@ -148,6 +148,25 @@ def test_random_topologies_compile_once_and_keep_their_results(graph, optimizer)
     assert once.summary["bytes_sent_per_node"] == pytest.approx(each.summary["bytes_sent_per_node"])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("vmapped", [True, False])
+def test_simulated_nodes_compile_one_step_for_all_rounds(vmapped):
+    graph = topology.from_matrices([pairs(0.5, (0, 3), (1, 2)), pairs(0.2, (2, 5), (0, 7), (4, 6))])
+    graph = topology.Topology("repeating", N, (*graph.rounds, graph.rounds[1]))
+    fields = dict(topology=graph, vmapped=vmapped, disable_passes="step_loop", allow_unstable=True)
+    result = fit(**fields)
+    assert result.summary["executables"] == 1
+    assert_close(models(result), momentum_sgd(list(map(graph.matrix, range(12)))))
+
+
+def pairs(weight, *nodes):
+    """Returns a mixing matrix in which each pair of `nodes` gossips with a weight of its own."""
+    W = np.eye(N)
+    for k, (i, j) in enumerate(nodes, 1):
+        W[np.ix_([i, j], [i, j])] += weight / k * np.array([[-1, 1], [1, -1]])
+    return W
+
+
 def test_a_networkx_graph_is_ordered_by_label_and_may_be_disconnected():
     graph = nx.Graph([(3, 1), (1, 0), (2, 2)])
     expected = np.array([[2, 1, 0, 0], [1, 1, 0, 1], [0, 0, 3, 0], [0, 1, 0, 2]]) / 3
