@@ -1,15 +1,18 @@
 """Tests that files from editors, spreadsheets and other programs are read or clearly rejected."""
 
+import bz2
 import codecs
 import gzip
 import hashlib
 import json
+import lzma
 import tracemalloc
 
 import numpy as np
+import pyarrow
 import pytest
 
-from jaxdec import data, storage
+from jaxdec import data, limits, storage
 from jaxdec import topology as topologies
 from jaxdec.config import serialization
 from jaxdec.data.parallel_text import trans_de_en, translation
@@ -17,10 +20,11 @@ from jaxdec.data.text import stdlib
 from jaxdec.data.vision import fashion_mnist_files
 from jaxdec.engines.simulator import clock
 from jaxdec.errors import ConfigError
+from jaxdec.files import json_files, text
 from jaxdec.planning.runtime import profile
 from jaxdec.tools import data as command
 from jaxdec.tools import plan
-from jaxdec.topology import array_files, text_files
+from jaxdec.topology import array_files
 
 GERMAN = "Größe\nFlüsse\n"
 ENCODINGS = {
@@ -30,6 +34,7 @@ ENCODINGS = {
     "utf-16-be": codecs.BOM_UTF16_BE + GERMAN.encode("utf-16-be"),
     "unmarked": GERMAN.encode("utf-16-le"),
     "utf-32": GERMAN.encode("utf-32"),
+    "cr": GERMAN.replace("\n", "\r").encode(),
     "crlf": GERMAN.replace("\n", "\r\n").encode(),
 }
 
@@ -37,17 +42,69 @@ ENCODINGS = {
 @pytest.mark.parametrize("name", ENCODINGS)
 def test_encoding_is_detected_from_the_first_bytes(name, tmp_path):
     (tmp_path / "text").write_bytes(ENCODINGS[name])
-    assert text_files.read(tmp_path / "text").split() == GERMAN.split()
+    assert text.read(tmp_path / "text").split() == GERMAN.split()
     assert list(translation.lines(tmp_path / "text")) == GERMAN.split()
 
 
-def test_packed_texts_are_unpacked_or_refused(tmp_path):
-    packed = gzip.compress(GERMAN.encode())
-    (tmp_path / "text.gz").write_bytes(packed)
-    assert text_files.read(tmp_path / "text.gz") == GERMAN
-    (tmp_path / "text.gz").write_bytes(packed[:-12])
-    with pytest.raises(ValueError, match=r"text.gz is truncated or corrupt .*; copy it again"):
-        text_files.read(tmp_path / "text.gz")
+PACKERS = {
+    "gz": gzip.compress,
+    "bz2": bz2.compress,
+    "xz": lzma.compress,
+    "zst": lambda content: pyarrow.compress(content, "zstd", asbytes=True),
+}
+
+
+@pytest.mark.parametrize("suffix", PACKERS)
+def test_packed_texts_are_unpacked_or_refused(suffix, tmp_path):
+    packed = PACKERS[suffix](GERMAN.encode("utf-16"))
+    for path in (tmp_path / "text", tmp_path / f"text.{suffix}"):
+        path.write_bytes(packed)
+        assert text.read(path) == GERMAN
+        for damaged in (packed[:-5], packed[:8] + bytes(30)):
+            path.write_bytes(damaged)
+            with pytest.raises(data.DataError, match=r"truncated or corrupt .*; copy it again"):
+                text.read(path)
+
+
+VALUES = [{"a": [-float("inf"), 1.5e-3, None], "b": '\U0001f600 "],\n' * i} for i in range(20)]
+
+
+def values(path):
+    with text.opened(path) as file:
+        return list(json_files.values(file))
+
+
+@pytest.mark.parametrize("block", [1, 7, 2**15])
+def test_json_may_be_cut_anywhere_while_it_is_read(block, tmp_path, monkeypatch):
+    monkeypatch.setattr(text, "BLOCK", block)
+    for content, last in {
+        "".join(f"{json.dumps(x)}\n" for x in VALUES): "line 20",
+        json.dumps(VALUES): "line 1, record 20",
+        json.dumps(VALUES, indent=1): "line 154",
+    }.items():
+        (path := tmp_path / "a.json").write_text(content)
+        places, found = zip(*values(path), strict=True)
+        assert (list(found), places[-1]) == (VALUES, last)
+        path.write_text(content[:-2])
+        with pytest.raises(data.DataError, match=r"is not valid JSON|ends inside its JSON array"):
+            values(path)
+
+
+def test_long_and_deep_records_are_refused(tmp_path, monkeypatch):
+    path = tmp_path / "a.json"
+    path.write_text('{"a":' * 100 + "0" + "}" * 100)
+    assert len(values(path)) == 1
+    for depth in (101, 10**5):
+        path.write_text('{"a":' * depth + "0" + "}" * depth)
+        with pytest.raises(data.DataError, match="line 1 exceeds the limit of 100 levels"):
+            values(path)
+    with pytest.raises(ConfigError, match="exceeds the limit of 100 levels"):
+        profile.load(path)
+    monkeypatch.setattr(limits, "RECORD", limits.RECORD._replace(most=50_000))
+    path.write_text("{}\n" * 50_000 + json.dumps({"text": "a" * 50_000}))
+    for read in (values, lambda x: list(text.lines(x))):
+        with pytest.raises(data.DataError, match="line 50001 exceeds the limit of 50,000 char"):
+            read(path)
 
 
 def test_a_code_page_is_named_and_not_guessed(tmp_path, capsys):
@@ -56,7 +113,7 @@ def test_a_code_page_is_named_and_not_guessed(tmp_path, capsys):
     arguments = [f"--data_dir={tmp_path / 'data'}", f"--source={tmp_path / 'de-en'}"]
     assert command.main(["prepare", "trans_de_en", *arguments]) == 2
     error = capsys.readouterr().err
-    assert "de-en is not UTF-8 text (line 2: 'Fl\ufffdsse | Sieh'); convert it" in error
+    assert "de-en is not UTF-8 text (line 2: 'Fl\ufffdsse | Siehst du die'); convert it" in error
     assert error.count("\n") == 1
     assert trans_de_en.sentence_pairs(entries) == [
         ("Siehst du die Flüsse?", "Do you see the rivers?")
@@ -78,11 +135,12 @@ HALVES = [[0.5, 0.5], [0.25, 0.75]]
         ("\ufeffMixing, May\nnode 0;node 1\n.5;.5 # fast\n\n0.25;0.75;", HALVES),
         ("1,0,0\n0,1,0", [[1, 0, 0], [0, 1, 0]]),
         ("seconds\n1e-1", [[0.1]]),
+        ("0.5 \t0.5\n0.25  0.75", HALVES),
     ],
 )
 def test_tables_of_any_dialect(written, numbers, tmp_path):
     (tmp_path / "table.csv").write_text(written, encoding="utf-8", newline="")
-    np.testing.assert_array_equal(array_files.load(tmp_path / "table.csv"), numbers)
+    np.testing.assert_array_equal(array_files.load(tmp_path / "table.csv").values, numbers)
 
 
 @pytest.mark.parametrize(
@@ -94,7 +152,7 @@ def test_tables_of_any_dialect(written, numbers, tmp_path):
         ("ca. 0.5\n0.5", "line 1: cannot parse 'ca. 0.5'"),
         ("1 2\n3", "line 2 has 1 numbers, but the first row has 2"),
         ("seconds\n", "holds no numbers"),
-        ("PK\3\4", "is an archive, such as .npz or .xlsx"),
+        ("PK\3\4", "is an archive, such as .zip, .npz or .xlsx"),
         ("\x93NUMPY", "is not a complete numeric .npy"),
     ],
 )
@@ -113,9 +171,23 @@ def test_measured_seconds_are_a_column_or_a_row(tmp_path):
     ):
         (tmp_path / name).write_text(written)
         assert clock.measured(str(tmp_path / name)).tolist() == [0.5, 2.0]
+    for heading in ("step_time_ms", "Time (µs)", "stepTimeMs", "milliseconds"):
+        (tmp_path / "a.csv").write_text(f"{heading}\n20\n30\n", encoding="utf-8")
+        with pytest.raises(ValueError, match="names the unit"):
+            clock.measured(tmp_path / "a.csv")
+    (tmp_path / "a.csv").write_text("Items of the bus, timing_s\n20\n30\n")
+    assert clock.measured(tmp_path / "a.csv").tolist() == [20, 30]
     np.savez(tmp_path / "c.npy", [1.0])
     with pytest.raises(ValueError, match=r"cannot read gradient times .* is an archive"):
         clock.measured(tmp_path / "c.npy.npz")
+
+
+@pytest.mark.parametrize(
+    ("heading", "labels"), [("Oslo,Rome", ("Oslo", "Rome")), ("My mixing matrix", ())]
+)
+def test_a_title_is_no_row_of_labels(heading, labels, tmp_path):
+    (tmp_path / "w.csv").write_text(f"{heading}\n0.5,0.5\n0.5,0.5\n")
+    assert topologies.from_matrices(tmp_path / "w.csv").row_labels == labels
 
 
 @pytest.mark.parametrize("digits", [2, 3, 6])

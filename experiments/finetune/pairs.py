@@ -7,7 +7,7 @@ from ml_collections import ConfigDict
 
 from configs import finetune
 from jaxdec.data.parallel_text import trans_de_en
-from jaxdec.topology import text_files
+from jaxdec.files import text
 
 NODES, TEST_PAIRS = 4, 120
 
@@ -24,7 +24,7 @@ def configured(folder: pathlib.Path) -> ConfigDict:
 
     Files 0 and 1 translate into English, and files 2 and 3 into German. The test file alternates.
     """
-    splits = trans_de_en.divided(trans_de_en.sentence_pairs(text_files.read(trans_de_en.FILE)))
+    splits = trans_de_en.divided(trans_de_en.sentence_pairs(text.read(trans_de_en.FILE)))
     files = {
         f"train{node}": [messages(x, into_english=node < 2) for x in splits["train"][node::NODES]]
         for node in range(NODES)

@@ -17,8 +17,9 @@ import optax
 from flax import nnx
 from ml_collections import ConfigDict
 
-from jaxdec import algorithms, data, errors, models
+from jaxdec import algorithms, data, errors, limits, models
 from jaxdec import topology as topologies
+from jaxdec._arrays import tree_bytes
 from jaxdec.config import random_graphs, stable_graphs, task
 from jaxdec.data import synthetic
 from jaxdec.data.chats import conversations, packing
@@ -264,7 +265,14 @@ def make_model(config: ConfigDict, dataset: data.Dataset, *, abstract: bool = Fa
         return models.by_name(name, dataset.input_shape, dataset.classes, rngs=rngs, **fields)
 
     with as_config_error():
-        return nnx.eval_shape(initialized) if abstract else initialized()
+        if abstract:
+            return nnx.eval_shape(initialized)
+        if jax.default_backend() == "cpu":
+            size = tree_bytes(nnx.state(nnx.eval_shape(initialized), nnx.Param))
+            limits.check_host_memory(
+                f"the model {name!r}", size, "set smaller sizes in config.model"
+            )
+        return initialized()
 
 
 def _open_pretrained(config: ConfigDict, dataset: data.Dataset, abstract: bool) -> models.Gpt:

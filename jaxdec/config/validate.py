@@ -10,13 +10,14 @@ import inspect
 import itertools
 import math
 import operator
+import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 import jax
 from ml_collections import ConfigDict
 
-from jaxdec import algorithms, errors, models
+from jaxdec import algorithms, errors, limits, models
 from jaxdec.algorithms import outer_rates
 from jaxdec.config import communication, factories, sharing, spanning
 from jaxdec.config.completion import completed
@@ -73,9 +74,22 @@ _RANGES: dict[str, _Range] = {
     ),
     "learned_state": (lambda x: x in ("shared", "local"), "'shared', 'local' or None"),
     "watchdog_seconds": (lambda x: x > 0, "above 0"),
+    "wandb": (
+        lambda x: re.fullmatch(r"[^/\\#?%:]{0,128}", x) is not None,
+        "a project's name without any of /\\#?%:, or None; for a team, set WANDB_ENTITY",
+    ),
+}
+_LIMITS = {
+    "nodes": limits.NODES,
+    "steps": limits.STEPS,
+    "batch_size": limits.BATCH,
+    "eval_batch": limits.BATCH,
+    "seed": limits.SEED,
+    "data.workers": limits.ON_A_HOST,
 }
 # These may be None.
 _OPTIONAL = (
+    "wandb",
     "learned_state",
     "eval_batch",
     "eval_examples",
@@ -199,6 +213,8 @@ def _check_fields(config: ConfigDict) -> None:
         value = operator.attrgetter(field)(config)
         if not (field in _OPTIONAL if value is None else is_valid(value)):
             raise ConfigError(f"config.{field}={value} must be {valid}")
+    for field, limit in _LIMITS.items():
+        limit.check(f"config.{field}", operator.attrgetter(field)(config))
     is_builtin = config.task.file is None
     names = {
         **algorithms.NAMES,

@@ -10,7 +10,7 @@ import numpy as np
 import optax
 from ml_collections import ConfigDict
 
-from jaxdec import data, nodes
+from jaxdec import data, limits, nodes
 from jaxdec._typing import PyTree
 from jaxdec.config import communication, factories, sharing, validate
 from jaxdec.config.completion import changed, frozen
@@ -181,6 +181,8 @@ def build(
     run = balance.with_given_shares(run)
     if trains and isinstance(given_model, sources.EachNode):
         run = _with_starts(run, given_model.load)
+    if trains and placement.platform == "cpu":
+        _check_host_memory(run.program)
     _check(run, checks_memory=checks_memory)
     if (
         trains
@@ -295,6 +297,14 @@ def _with_hierarchy(
         algorithm=algorithm,
         placement=_place(settings, devices),
     )
+
+
+def _check_host_memory(program: Program) -> None:
+    """Refuses nodes on a CPU whose weights and gradients alone exceed its memory."""
+    count = program.placement.n
+    size = 2 * count * program.model.bytes // jax.process_count()
+    what = f"the weights and gradients of {count:,} nodes"
+    limits.check_host_memory(what, size, "use fewer nodes, a smaller model or more hosts")
 
 
 def _check(run: Run, *, checks_memory: bool) -> None:

@@ -14,7 +14,7 @@ import jax
 from absl import app, flags, logging
 from ml_collections import config_flags
 
-from jaxdec import storage
+from jaxdec import limits, storage
 from jaxdec.config import task
 from jaxdec.distributed import hosts, startup
 from jaxdec.distributed.world import World
@@ -27,7 +27,9 @@ from jaxdec.xla import cache, platforms
 CONFIG = config_flags.DEFINE_config_file("config", None, "A config file, recipe or workdir.")
 WORKDIR = flags.DEFINE_string("workdir", None, "Folder for the run's outputs.")
 COORDINATOR = flags.DEFINE_string("coordinator", None, "HOST:PORT of process 0.")
-PROCESSES = flags.DEFINE_integer("processes", None, "Number of processes of the run.")
+PROCESSES = flags.DEFINE_integer(
+    "processes", None, "Number of processes of the run.", upper_bound=limits.PROCESSES.most
+)
 PROCESS = flags.DEFINE_integer("process", None, "Index of this process.")
 SERVICE_PORT = flags.DEFINE_integer("service_port", None, "Port of JAX's service on process 0.")
 TIMEOUT = flags.DEFINE_integer("connect_timeout", 300, "Seconds to wait for the other processes.")

@@ -36,6 +36,7 @@ from jaxdec.config import factories, spanning, variants
 from jaxdec.config.settings import resolve_mesh
 from jaxdec.console import screen
 from jaxdec.errors import ConfigError
+from jaxdec.files import json_files
 from jaxdec.loop.reporting.throughput import model_flops
 from jaxdec.planning.audit import fitted, spans_hosts, targets
 from jaxdec.planning.runtime import advice, audited, report, spmd
@@ -44,7 +45,7 @@ from jaxdec.planning.runtime.profile import ENGINES, Model, Profile, changed, lo
 from jaxdec.run.build import build, objective_of
 from jaxdec.runtime_model.compute import Compute
 from jaxdec.tools import command
-from jaxdec.topology import complete, text_files
+from jaxdec.topology import complete
 from jaxdec.xla import flops
 
 PROFILE = flags.DEFINE_string("profile", None, "The JSON profile of the cluster and the model.")
@@ -104,7 +105,7 @@ def hidden(path: pathlib.Path) -> float:
       ConfigError: the file was not written by `jaxdec audit`.
     """
     try:
-        return audited.hidden(json.loads(text_files.read(path)))
+        return audited.hidden(json_files.document(path))
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise ConfigError(
             f"--audit={path} cannot be read ({error!r}); jaxdec audit --json=FILE writes such files"
@@ -201,7 +202,7 @@ def main(_: Sequence[str]) -> None:
         config, profile = describe(command.CONFIG.value)
         audit = None
         if AUDIT.value is not None:
-            audit = json.loads(text_files.read(pathlib.Path(AUDIT.value)))
+            audit = json_files.document(pathlib.Path(AUDIT.value))
             if "step" not in ENGINES[profile.engine]:
                 raise ConfigError(
                     f"--audit={AUDIT.value} applies to engine='spmd', but the profile has "

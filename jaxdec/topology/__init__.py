@@ -12,7 +12,7 @@ from typing import Any
 from jaxdec import errors
 from jaxdec.topology import schedules
 from jaxdec.topology.base_k import base_k
-from jaxdec.topology.core import Exchange, Round, Topology, is_connected
+from jaxdec.topology.core import Exchange, Round, Topology, check_nodes, is_connected
 from jaxdec.topology.directed import column_stochastic, drop_links, random_directed
 from jaxdec.topology.equitopo import equi_dynamic, equi_static
 from jaxdec.topology.graph_files import from_file, read_graph
@@ -188,6 +188,7 @@ def by_name(
         # The graph's own random stream would fail exactly the links that it chose.
         failures["seed"] = int(given["seed"]) << 32
     factory = errors.lookup("topology", NAMES, name, given, given=1)
+    check_nodes(name, n)
     topology = factory(n, **given)
     if not isinstance(topology, Topology) or topology.n != n:
         raise ValueError(

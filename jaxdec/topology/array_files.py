@@ -1,35 +1,36 @@
 """Reads a numeric array from a .npy, .mat or delimited text file."""
 
-import csv
-import os
 import pathlib
 import re
 import zlib
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from jaxdec.errors import ConfigError
-from jaxdec.topology import text_files
+from jaxdec.files import tables, text
 from jaxdec.topology.labels import are_positions
 
 _NUMBER = re.compile(r"[-+]?[\d.,]+([eE][-+]?\d+)?")
-_COMMA = re.compile(r"[-+]?\d+,\d+([eE][-+]?\d+)?")  # A number with a decimal comma: 0,25.
 # Tells data rows from headers: a cell starts with a number, is missing, or contains a decimal.
 _VALUE = re.compile(
     r"""(^|[;,\t])[\s"']*([-+]?[.,]?\d|([-?]*|#.*|n/?a|nan|none|null|[-+]?inf)[\s"']*($|[;,\t]))|\d[.,]\d""",
     re.IGNORECASE,
 )
-_COMMENT = re.compile(r"#(?!DIV/0|N/A|NAME\?|NULL|NUM!|REF!|VALUE!).*")  # Skips spreadsheet errors.
+_COMMENT = re.compile(rf"(?!{tables.SPREADSHEET_ERROR})#.*")
 
 
-def load(path: str | os.PathLike[str], *, square: bool = False) -> np.ndarray:
-    """Returns the array in a .npy, .mat or text file. See `load_labelled`."""
-    return load_labelled(path, square)[0]
+class Array(NamedTuple):
+    """The content of a file."""
+
+    values: np.ndarray
+    labels: Sequence[str] = ()  # Those of a square matrix's nodes.
+    heading: str = ""  # The text above the numbers.
 
 
-def load_labelled(path: str | os.PathLike[str], square: bool) -> tuple[np.ndarray, list[str]]:
-    """Returns the array in a file, and any labels of its rows. Text is read as a float64 matrix.
+def load(path: text.Path, *, square: bool = False) -> Array:
+    """Returns the array in a .npy, .mat or text file. Text is read as a float64 matrix.
 
     Numbers in a text file are separated by semicolons, tabs, spaces or commas. Decimal commas are
     accepted unless the separator is a comma. Header lines and comments after # are skipped.
@@ -43,26 +44,16 @@ def load_labelled(path: str | os.PathLike[str], square: bool) -> tuple[np.ndarra
         file with only "1,5" could hold one number or two.
     """
     path = pathlib.Path(path).expanduser()
-    try:
-        if is_npy(path):
-            return _array(path), []
-        if _begins(path, (b"MATLAB 5.0", b"MATLAB 7.3")):
-            return _matlab(path), []
-        if not _begins(path, b"PK"):
-            return _numbers(path, square)
-    except OSError as error:
-        raise ValueError(f"{path} cannot be read: {error.strerror or error}") from error
-    raise ValueError(f"{path} is an archive, such as .npz or .xlsx; save one array as .npy or .csv")
+    if is_npy(path):
+        return Array(_array(path))
+    if text.begins(path, (b"MATLAB 5.0", b"MATLAB 7.3")):
+        return Array(_matlab(path))
+    return _numbers(path, square)
 
 
 def is_npy(path: pathlib.Path) -> bool:
     """Returns whether a file is in .npy format, judging by its first bytes."""
-    return _begins(path, b"\x93NUMPY")
-
-
-def _begins(path: pathlib.Path, mark: bytes | tuple[bytes, ...]) -> bool:
-    with open(path, "rb") as file:
-        return file.read(16).startswith(mark)
+    return text.begins(path, b"\x93NUMPY")
 
 
 def _array(path: pathlib.Path) -> np.ndarray:
@@ -90,7 +81,7 @@ def _matlab(path: pathlib.Path) -> np.ndarray:
     unreadable = (scipy.io.matlab.MatReadError, NotImplementedError, zlib.error)
     try:
         variables = scipy.io.loadmat(path, spmatrix=False)
-    except (*unreadable, IndexError, TypeError, ValueError) as error:
+    except (*unreadable, IndexError, OSError, TypeError, ValueError) as error:
         raise ValueError(f"{path} is damaged or in MATLAB's v7.3 format; {remedy}") from error
     arrays = {
         name: x.toarray() if scipy.sparse.issparse(x) else x
@@ -104,18 +95,28 @@ def _matlab(path: pathlib.Path) -> np.ndarray:
     return np.moveaxis(array, 2, 0) if is_stack else array
 
 
-def _numbers(path: pathlib.Path, square: bool) -> tuple[np.ndarray, list[str]]:
-    whole = enumerate(text_files.read(path).splitlines(), 1)
-    stripped = ((number, _COMMENT.sub("", line).strip().rstrip(";, \t")) for number, line in whole)
-    body = [(number, line) for number, line in stripped if line]
-    heading = ""
-    while body and not _VALUE.search(body[0][1]):
-        _, heading = body.pop(0)
+def _numbers(path: pathlib.Path, square: bool) -> Array:
+    above: list[str] = []
+    body: list[tuple[int, str]] = []
+    for number, whole in enumerate(text.read(path).splitlines(), 1):
+        if (line := _COMMENT.sub("", whole).strip().rstrip(";, \t")).strip('";, \t\x1a'):
+            if body or _VALUE.search(line):
+                body.append((number, line))
+            else:
+                above.append(line)
     if not body:
         raise ValueError(f"{path} holds no numbers; write one row of numbers per line")
-    separator = _separator(path, body)
+    with_commas = [(number, line) for number, line in body if "," in line]
+    if with_commas and all(tables.DECIMAL_COMMA.fullmatch(line) for _, line in with_commas):
+        number, line = with_commas[0]
+        raise ValueError(
+            f"{path}, line {number}: {line!r} may be one number or two; write "
+            f"{line.replace(',', '.')} or {line.replace(',', ';')}"
+        )
+    separator = tables.separator_of(body[0][1])
     grid = [_cells(line, separator) for _, line in body]
-    grid, labels = _without_labels(path, grid, _cells(heading, separator)) if square else (grid, [])
+    header = _cells(above[-1], separator) if above else []
+    grid, labels = _without_labels(path, grid, header) if square else (grid, [])
     rows: list[list[float]] = []
     for (number, line), cells in zip(body[-len(grid) :], grid, strict=True):
         try:
@@ -129,13 +130,12 @@ def _numbers(path: pathlib.Path, square: bool) -> tuple[np.ndarray, list[str]]:
                 f"{path}, line {number} has {len(cells)} numbers, but the first row has "
                 f"{len(rows[0])}; give all rows the same length"
             )
-    return np.array(rows), labels
+    return Array(np.array(rows), labels, " ".join(above))
 
 
-def _cells(line: str, separator: str | None) -> list[str]:
-    words = line if separator else " ".join(line.split())
-    (cells,) = csv.reader([words], delimiter=separator or " ", skipinitialspace=True)
-    return [cell.strip() for cell in cells]
+def _cells(line: str, separator: str) -> list[str]:
+    is_lined_up = separator == "\t" and not re.search(r"[^\W\deE]", line)  # Names may have spaces.
+    return tables.split(line, " " if is_lined_up else separator)
 
 
 def _without_labels(
@@ -152,7 +152,7 @@ def _without_labels(
         header, *grid = grid
     index = [row[0] for row in grid]
     if width != len(grid) + 1 or not _are_labels(index):
-        return grid, header
+        return grid, header if len(header) == width and _are_labels(header) else []
     check_labels(str(path), index, header[-len(grid) :])
     return [row[1:] for row in grid], index
 
@@ -174,9 +174,9 @@ def check_labels(name: str, rows: list[str], columns: list[str]) -> None:
         )
 
 
-def row_labels(tables: Any) -> tuple[Any, ...]:
+def row_labels(frames: Any) -> tuple[Any, ...]:
     """Returns the labels of a DataFrame or a list of them, which must have one order."""
-    listed = tables if isinstance(tables, list | tuple) else [tables]
+    listed = frames if isinstance(frames, list | tuple) else [frames]
     axes = [tuple(axis) for table in listed for axis in getattr(table, "axes", ())]
     first = next((axis for axis in axes if not are_positions(axis)), ())
     if any(axis != first and set(axis) == set(first) for axis in axes):
@@ -185,20 +185,3 @@ def row_labels(tables: Any) -> tuple[Any, ...]:
             "node i; give them one order with table.loc[labels, labels], or pass table.to_numpy()"
         )
     return first
-
-
-def _separator(path: pathlib.Path, body: list[tuple[int, str]]) -> str | None:
-    """Detects the column separator. Returns None for whitespace."""
-    if any(";" in line for _, line in body):
-        return ";"
-    if not any("," in line for _, line in body):
-        return None
-    if any(not _COMMA.fullmatch(word) for _, line in body for word in line.split() if "," in word):
-        return ","
-    if any(len(line.split()) > 1 for _, line in body):
-        return None
-    number, line = next((number, line) for number, line in body if "," in line)
-    raise ValueError(
-        f"{path}, line {number}: {line!r} may be one number or two; write "
-        f"{line.replace(',', '.')} or {line.replace(',', ';')}"
-    )

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdec import limits
 from jaxdec.xla.watched_step import WatchedStep
 
 TOLERANCE = 1e-9
@@ -94,6 +95,7 @@ class Topology:
     row_labels: tuple[Hashable, ...] = dataclasses.field(default=(), compare=False, repr=False)
 
     def __post_init__(self) -> None:
+        check_nodes(self.name, self.n)
         # Drop exchanges in which no node receives anything.
         nobody = tuple(range(self.n))
         # A long period repeats a few objects, which are converted and checked once each.
@@ -246,6 +248,19 @@ def offsets_round(n: int, offsets: Iterable[int], weight: float) -> Round:
     return tuple(Exchange(nodes[-o % n :] + nodes[: -o % n], weight) for o in offsets)
 
 
+def check_nodes(name: str, n: int) -> None:
+    """Raises ValueError if the topology `name` has more nodes than any graph may have."""
+    limits.NODES.check(f"topology {name}: n", n, "use fewer nodes")
+
+
+def check_random(name: str, period: int, messages: int) -> None:
+    """Raises ValueError unless `period` random rounds of `messages` each can be stored."""
+    limits.RANDOM_ROUNDS.check(f"topology {name}: period", period)
+    if period * messages > limits.RANDOM_MESSAGES.most:
+        subject = f"topology {name}, with {period=} and {messages:,} messages per round,"
+        raise limits.RANDOM_MESSAGES.error(subject, "use a shorter period or a smaller graph")
+
+
 def check_dense(name: str, n: int) -> None:
     """Raises ValueError if the topology `name`, which needs an [n, n] table, has too many nodes."""
     if n > MAX_DENSE_NODES:
@@ -294,14 +309,16 @@ def most_exchanges(topology: Topology) -> int:
     return max((len(each) for phase, each in rounds if not topology.is_mean(phase)), default=0)
 
 
-def by_columns(name: str, matrices: Sequence[np.ndarray], **fields: Any) -> Topology:
+def by_columns(name: str, matrices: Iterable[np.ndarray], **fields: Any) -> Topology:
     """Builds a topology with further `fields` from mixing matrices whose columns sum to one.
 
     The topology is marked as `column_stochastic` unless the rows also sum to one.
     """
-    is_balanced = np.allclose(np.sum(matrices, axis=2), 1, rtol=0, atol=1e-12)
-    rounds = tuple(map(exchanges_of, matrices))
-    return Topology(name, len(matrices[0]), rounds, column_stochastic=not is_balanced, **fields)
+    rounds, is_balanced = [], True
+    for matrix in matrices:
+        rounds.append(exchanges_of(matrix))
+        is_balanced &= np.allclose(matrix.sum(axis=1), 1, rtol=0, atol=1e-12)
+    return Topology(name, len(matrix), tuple(rounds), column_stochastic=not is_balanced, **fields)
 
 
 def metropolis(adjacency: np.ndarray) -> np.ndarray:

@@ -1,7 +1,8 @@
 """Builds column-stochastic topologies for push-sum, and topologies whose links fail at random."""
 
+import dataclasses
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, overload
 
 import numpy as np
@@ -15,6 +16,7 @@ from jaxdec.topology.core import (
     by_columns,
     check_dense,
     check_neighbours,
+    check_random,
 )
 from jaxdec.topology.functions import ColumnStochastic
 from jaxdec.topology.static import at_least
@@ -131,27 +133,29 @@ def drop_links(topology: Topology, probability: float, period: int = 8, seed: in
             "drop links first, as in with_mean(drop_links(...))"
         )
     check_dense("drop_links", topology.n)
-    check_neighbours(topology.name, max(map(len, topology.rounds)))
+    check_neighbours(topology.name, degree := max(map(len, topology.rounds)))
+    check_random("drop_links", period, topology.n * degree)
     if is_row_stochastic_only(topology):
         warn(
             f"the columns of {topology.name} do not sum to one, so drop_links changes its "
             "self-weights until they do; use a doubly stochastic or column-stochastic graph"
         )
-    rng, matrices = np.random.default_rng(seed), []
+    rng = np.random.default_rng(seed)
     is_link = np.zeros((topology.n, topology.n), bool)
     has_worked = is_link.copy()
-    for step in range(math.ceil(period / topology.period) * topology.period):
-        matrix = topology.matrix(step)
-        is_link |= matrix > 0
-        fails = rng.random(matrix.shape) < probability
-        if np.allclose(matrix, matrix.T):
-            fails = np.triu(fails) | np.triu(fails).T
-        has_worked |= (matrix > 0) & ~fails
-        lost = matrix * fails
-        matrices.append(matrix - lost + np.diag(lost.sum(axis=0)))
-    is_dead = is_link & ~has_worked
-    dead = int(np.triu(is_dead | is_dead.T, 1).sum())
+
+    def matrices() -> Iterator[np.ndarray]:
+        for step in range(math.ceil(period / topology.period) * topology.period):
+            matrix = topology.matrix(step)
+            is_link[matrix > 0] = True
+            fails = rng.random(matrix.shape) < probability
+            if np.allclose(matrix, matrix.T):
+                fails = np.triu(fails) | np.triu(fails).T
+            has_worked[(matrix > 0) & ~fails] = True
+            lost = matrix * fails
+            yield matrix - lost + np.diag(lost.sum(axis=0))
+
     name = f"drop_links({topology.name}, {probability:g}, {seed=})"
-    return by_columns(
-        name, matrices, labels=topology.labels, row_labels=topology.row_labels, dead_links=dead
-    )
+    made = by_columns(name, matrices(), labels=topology.labels, row_labels=topology.row_labels)
+    is_dead = is_link & ~has_worked
+    return dataclasses.replace(made, dead_links=int(np.triu(is_dead | is_dead.T, 1).sum()))

@@ -4,10 +4,7 @@ import math
 
 import numpy as np
 
-from jaxdec.topology.core import (
-    Topology,
-    offsets_round,
-)
+from jaxdec.topology.core import Topology, check_neighbours, check_random, offsets_round
 from jaxdec.topology.static import at_least
 
 
@@ -35,6 +32,8 @@ def equi_static(n: int, k: int | None = None, seed: int = 0, symmetric: bool = F
       'equi_static(16, 4, seed=0)'
     """
     k = (n - 1).bit_length() if k is None else k
+    check_neighbours(f"equi_static with {k=}", k)
+    check_random("equi_static", 1, n * min(k, n))
     shifts = _shifts("equi_static", n, k, "k", seed)
     shifts += [n - shift for shift in shifts] if symmetric else []
     weight = (1 - 1 / n) / len(shifts)
@@ -69,6 +68,7 @@ def equi_dynamic(n: int, period: int = 8, seed: int = 0) -> Topology:
       >>> topology.equi_dynamic(4).rounds[0][0].weight
       0.375
     """
+    check_random("equi_dynamic", period, n)
     shifts = _shifts("equi_dynamic", n, period, "period", seed)
     rounds = tuple(offsets_round(n, [shift], (1 - 1 / n) / 2) for shift in shifts)
     return Topology(f"equi_dynamic({n}, {period}, {seed=})", n, rounds)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import csv
 import itertools
 import math
 import os
@@ -12,15 +11,16 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
+from jaxdec import limits
 from jaxdec.errors import warn
-from jaxdec.topology import labels, text_files
+from jaxdec.files import tables, text
+from jaxdec.topology import labels
 from jaxdec.topology.core import MAX_DENSE_NODES, MAX_MESSAGES, Topology
 from jaxdec.topology.static import from_networkx
 
 if TYPE_CHECKING:
     import networkx as nx
 
-MAX_BYTES = 256 * MAX_MESSAGES  # After decompression.
 _TOO_LARGE = (
     f"the graph exceeds the limit of {MAX_DENSE_NODES} nodes or {MAX_MESSAGES} messages per round; "
     "save a part of it"
@@ -36,11 +36,10 @@ _HEADERS = (
     ("id1", "id2"),
 )
 _SEPARATORS = {";": "semicolons", ",": "commas", " ": "white space", "\t": "white space"}
-_SPREADSHEET_ERROR = r"#(DIV/0!|N/A|NAME\?|NULL!|NUM!|REF!|VALUE!)"
-_COMMENT = re.compile(rf'^\s*"?(?!{_SPREADSHEET_ERROR})(#|%|sep=).*|\s#\s.*')
+_COMMENT = re.compile(rf'^\s*"?(?!{tables.SPREADSHEET_ERROR})(#|%|sep=).*|\s#\s.*')
 # A missing value, or a number whose digits a spreadsheet has grouped.
 _NO_LABEL = re.compile(
-    rf"{_SPREADSHEET_ERROR}|nan|NaN|n/a|N/A|\d{{1,3}}(\.\d{{3}}|([,\s]\d{{3}})+)"
+    rf"{tables.SPREADSHEET_ERROR}|nan|NaN|n/a|N/A|\d{{1,3}}(\.\d{{3}}|([,\s]\d{{3}})+)"
 )
 _NUMBER = re.compile(r"[-+]?\d*[.,]?\d+([eE][-+]?\d+)?")
 _ATTRIBUTES = re.compile(r"\s(\{.*\})\s*$")  # As `networkx.write_edgelist` writes them.
@@ -105,11 +104,12 @@ def read_graph(path: str | os.PathLike[str], directed: bool | None = None) -> nx
     """Reads a NetworkX graph from an edge list, a GraphML file or a GML file.
 
     An edge list has two nodes per line, and optionally a weight. White space, commas or semicolons
-    separate them. It may have comments after # or %, and a header such as `source,target,weight`.
+    separate them. It may have comments after # or %, and begin with its number of nodes or with a
+    header such as `source,target,weight`.
     In GraphML and GML, the attribute "label" or "name" names the nodes if it tells them apart.
 
     Args:
-      path: The file, which is UTF-8 or has a byte order mark. It may end in .gz, .bz2 or .xz.
+      path: The file, which is Unicode text and may be compressed.
       directed: Whether the edges are one-way. By default the file decides. An edge list is
         undirected, unless it has the mark of SNAP, KONECT or Gephi.
 
@@ -130,21 +130,18 @@ def read_graph(path: str | os.PathLike[str], directed: bool | None = None) -> nx
     """
     import networkx as nx
 
-    try:
-        head = _head(path)
-        for name, mark in _OTHER_FORMATS.items():
-            if re.search(mark, head):
-                raise ValueError(f"{path} has the format of {name}; save an edge list or GraphML")
-        if markup := _markup(path, head):
-            graph = _marked_up(path, markup)
-        else:
-            konect = _KONECT.match(head)
-            is_one_way = _is_marked_directed(path) if directed is None else directed
-            graph = _edge_list(path, is_one_way, is_konect=bool(konect))
-            if konect and konect[1] == "bip":
-                _check_sides(path)
-    except OSError as error:
-        raise ValueError(f"{path} cannot be read: {error.strerror or error}") from error
+    head = text.head(path)
+    for name, mark in _OTHER_FORMATS.items():
+        if re.search(mark, head):
+            raise ValueError(f"{path} has the format of {name}; save an edge list or GraphML")
+    if markup := _markup(path, head):
+        graph = _marked_up(path, markup)
+    else:
+        konect = _KONECT.match(head)
+        is_one_way = _is_marked_directed(path) if directed is None else directed
+        graph = _edge_list(path, is_one_way, is_konect=bool(konect))
+        if konect and konect[1] == "bip":
+            _check_sides(path)
     if not graph.number_of_edges():
         raise ValueError(f"{path} holds no edges; write two nodes per line, or use GraphML or GML")
     if directed is not None and directed != graph.is_directed():
@@ -160,17 +157,13 @@ def marked_directions(path: str | os.PathLike[str]) -> set[str]:
 
     The result has "directed" if some links are one-way. It is empty for the other formats.
     """
-    if _markup(path, head := _head(path)):
+    if _markup(path, head := text.head(path)):
         return set()
     rows = ([cell.lower() for cell in cells] for _, cells in _rows(path))
     kinds = {"directed"} if _DIRECTED.search(head) else set()
     if "type" in (names := next(rows, [])) and _header(names):
         kinds |= {dict(zip(names, cells, strict=False)).get("type", "") for cells in rows}
     return kinds
-
-
-def _head(path: str | os.PathLike[str]) -> str:
-    return "".join(itertools.islice(text_files.lines(path, MAX_BYTES), 100))
 
 
 def _markup(path: str | os.PathLike[str], head: str) -> str | None:
@@ -211,17 +204,17 @@ def _marked_up(path: str | os.PathLike[str], format_: str) -> nx.Graph:
     """Reads GraphML or GML."""
     import networkx as nx
 
-    text = text_files.read(path)
+    content = text.read(path, limits.WHOLE_FILE)
     for element, limit in (("node", MAX_DENSE_NODES), ("edge", MAX_MESSAGES)):
-        if any(itertools.islice(re.finditer(_ELEMENT[format_].format(element), text), limit, None)):
+        found = re.finditer(_ELEMENT[format_].format(element), content)
+        if any(itertools.islice(found, limit, None)):
             raise ValueError(f"{path}: {_TOO_LARGE}")
-    text = "\n".join(text.splitlines())
     try:
         if format_ == "GraphML":
-            graph = nx.parse_graphml(text)
+            graph = nx.parse_graphml(content)
         else:
-            text = _GML_MANTISSA.sub(lambda x: f"{x[1]}.0" if x[1] else x[0], text)
-            graph = nx.parse_gml(_with_parallel_edges(text), label=None)
+            content = _GML_MANTISSA.sub(lambda x: f"{x[1]}.0" if x[1] else x[0], content)
+            graph = nx.parse_gml(_with_parallel_edges(content), label=None)
     except Exception as error:  # The parsers let many kinds of errors through.
         reason = re.sub(r"at \((\d+), \d+\)", r"in line \1", " ".join(str(error).split()))
         raise ValueError(
@@ -256,14 +249,16 @@ def _edge_list(path: str | os.PathLike[str], directed: bool, *, is_konect: bool)
     graph = nx.DiGraph() if directed else nx.Graph()
     columns: list[int] | None = None
     messages, may_be_text = 0, False
+    count = None
     for where, cells in _rows(path):
+        if columns is None and len(cells) == 1 and cells[0].isdecimal():
+            count = int(cells[0])
+            continue
         if columns is None:
             width = len(cells)
             if columns := _header(cells):
                 may_be_text = "value" in cells[columns[-1]].lower()
                 continue
-            if ".mtx" in pathlib.Path(path).suffixes and width == 3 and cells[0] == cells[1]:
-                raise ValueError(f"{where} is the size line of Matrix Market; save an edge list")
             if width > 3 and not is_konect:  # Its fourth column is a time.
                 raise ValueError(
                     f"{where} has {width} columns; keep two nodes and a weight, name the columns "
@@ -289,7 +284,31 @@ def _edge_list(path: str | os.PathLike[str], directed: bool, *, is_konect: bool)
                 graph.edges[source, target]["weight"] = math.nan
         if len(graph) > MAX_DENSE_NODES or messages > MAX_MESSAGES:
             raise ValueError(f"{where}: {_TOO_LARGE}")
+    if count not in (None, len(graph)):
+        raise ValueError(
+            f"{path} begins with a count of {count} nodes, but its edges name {len(graph)}; give "
+            "each node an edge, or correct the count"
+        )
+    _check_first_edge(path)
     return graph
+
+
+def _check_first_edge(path: str | os.PathLike[str]) -> None:
+    """Raises ValueError if the first line may be a title, or count the nodes and edges."""
+    where, first = next(rows := _rows(path), ("", []))
+    if len(first) < 2 or _header(first):
+        return
+    edges = [frozenset(cells[:2]) for _, cells in rows]
+    nodes = set[str]().union(*edges)
+    if nodes and all(map(str.isdecimal, nodes)) and not any(map(_NUMBER.fullmatch, first)):
+        raise ValueError(f"{where} has words, but all other nodes are numbers; begin it with #")
+    if len(set(first[:-1])) > 1 or not all(map(str.isdecimal, first)):
+        return
+    if int(first[0]) >= len(nodes) > 0 and int(first[-1]) in (len(edges), len(set(edges))):
+        raise ValueError(
+            f"{where} may be an edge, or count the nodes and edges; begin it with # if it counts "
+            "them, and otherwise put the header source, target above it"
+        )
 
 
 def _header(cells: Iterable[str]) -> list[int] | None:
@@ -314,31 +333,33 @@ def _weight(cell: str, where: str) -> float:
 
 def _rows(path: str | os.PathLike[str]) -> Iterator[tuple[str, list[str]]]:
     """Yields the place and the cells of each line of an edge list that has any."""
-    lines = (line for each in text_files.lines(path) for line in each.splitlines())
-    kind, first = None, None
-    for number, whole in enumerate(lines, 1):
-        line, where = _COMMENT.sub("", whole), f"{path}, line {number}"
-        if not line.strip(' \t,;"\xa0'):
+    kind, first, size = None, None, 0
+    for number, whole in enumerate(text.lines(path), 1):
+        if (size := size + len(whole)) > limits.WHOLE_FILE.most:
+            raise limits.WHOLE_FILE.error(str(path), "save a part of it")
+        line, where = _COMMENT.sub("", whole.rstrip("\n")), f"{path}, line {number}"
+        if not line.strip(' \t,;"\xa0\x1a'):
             continue
+        if re.search(r'(^|[\s,;])"[^"]*$', line) and line.count('"') % 2:
+            raise ValueError(f"{where}: a quoted name does not end in its line; shorten it")
         weight = []
         try:
             if found := _ATTRIBUTES.search(line):
                 attributes: Any = ast.literal_eval(re.sub(r"np\.\w+", "", found[1]))
                 line, weight = line[: found.start()], [str(_weight_in(attributes))]
-            separator = _separator(line)
-            line = " ".join(line.split()) if separator == " " else line
-            (cells,) = csv.reader([line], delimiter=separator, skipinitialspace=True)
-        except (AttributeError, SyntaxError, ValueError, csv.Error) as error:
+        except (AttributeError, RecursionError, SyntaxError, ValueError) as error:
             raise ValueError(f"{where}: cannot parse {whole[:60]!r} as an edge") from error
+        separator = tables.separator_of(line)
+        cells = tables.split(line, separator) + list(filter(None, weight))
+        if first is None and len(cells) == 1:  # A count has no separator.
+            yield where, cells
+            continue
         kind = kind or _SEPARATORS[separator]
         if _SEPARATORS[separator] != kind:
             raise ValueError(
                 f"{where}: {line[:60]!r} is not separated by {kind}, as the first line is; use one "
                 "separator, and begin titles and notes with #"
             )
-        cells = [cell.strip() for cell in (*cells, *weight)]
-        while cells and not cells[-1]:
-            cells.pop()
         if separator == "\t":
             cells = _aligned(cells, first or cells)
         first = first or cells
@@ -357,12 +378,3 @@ def _aligned(cells: list[str], first: list[str]) -> list[str]:
     if has_index or len(filled) != sum(map(bool, first)):
         return cells
     return [filled.pop(0) if name else "" for name in first]
-
-
-def _separator(line: str) -> str:
-    unquoted = re.sub(r'"[^"]*"', "x", line).strip()
-    if re.fullmatch(r"[^\s,;]+\s+[^\s,;]+\s+\d+,\d+", unquoted):  # A weight with a decimal comma.
-        return " "
-    if re.search(r"[^,;\s]\s*\t\s*[^,;\s]", unquoted):
-        return "\t"
-    return next((mark for mark in ";," if mark in unquoted), " ")

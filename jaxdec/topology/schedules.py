@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from jaxdec import limits
 from jaxdec.topology import array_files
 from jaxdec.topology.core import (
     Exchange,
@@ -14,6 +15,8 @@ from jaxdec.topology.core import (
     Topology,
     check_dense,
     check_neighbours,
+    check_nodes,
+    check_random,
     offsets_round,
     pairs_round,
     rounds_from_matrices,
@@ -45,6 +48,7 @@ def one_peer_ring(n: int) -> Topology:
         raise ValueError(
             f"topology one_peer_ring: n={n} must be even, at least 2; for any n use ring"
         )
+    check_nodes("one_peer_ring", n)
     rounds = tuple(
         pairs_round(n, ((i, (i + step) % n) for i in range(0, n, 2))) for step in (1, -1)
     )
@@ -146,6 +150,7 @@ def random_matching(
     at_least("random_matching", n, 2)
     at_least("random_matching", period, 1, "period")
     at_least("random_matching", seed, 0, "seed")
+    check_random("random_matching", period, n)
     rng = np.random.default_rng(seed)
     rounds = []
     for _ in range(period):
@@ -195,7 +200,7 @@ def _over_hosts(name: str, outer: Topology, local: int) -> Topology:
         raise ValueError(
             f"topology {name} needs a doubly stochastic graph between hosts (outer), such as ring"
         )
-    n = outer.n * local
+    check_nodes(name, n := outer.n * local)
     check_dense(name, n if outer.means else outer.n)
     check_neighbours(name, local - 1)
     rounds = tuple(_flatten(outer, phase, local) for phase in range(outer.period))
@@ -303,8 +308,9 @@ def with_mean(topology: Topology, every: int) -> Topology:
     if topology.outer is not None:
         return _over_hosts(name, with_mean(topology.outer, every), topology.local)
     check_dense(name, topology.n)
-    (mean,) = complete(topology.n).rounds
     period = math.lcm(topology.period, every)
+    limits.PERIOD.check(f"topology {name}: period", period, "average more often")
+    (mean,) = complete(topology.n).rounds
     taken = {step for step in range(period) if (step + 1) % every == 0}
     rounds = tuple(
         mean if step in taken else topology.rounds[step % topology.period] for step in range(period)
@@ -340,7 +346,7 @@ def from_matrices(matrices: Sequence[np.ndarray] | np.ndarray | str | pathlib.Pa
     """
     if isinstance(matrices, str | pathlib.Path):
         try:
-            loaded, labels = array_files.load_labelled(matrices, square=True)
+            loaded, labels, _ = array_files.load(matrices, square=True)
         except ValueError as error:
             raise ValueError(f"from_matrices: matrices={str(matrices)!r}: {error}") from error
     else:

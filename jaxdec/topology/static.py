@@ -13,6 +13,7 @@ from jaxdec.topology.core import (
     Topology,
     by_columns,
     check_dense,
+    check_nodes,
     check_sparse,
     is_connected,
     metropolis,
@@ -32,6 +33,8 @@ def at_least(name: str, value: int, least: int, field: str = "n") -> None:
     """
     if value < least:
         raise ValueError(f"topology {name}: {field}={value} must be at least {least}")
+    if field == "n":
+        check_nodes(name, value)
 
 
 def power_of_two(name: str, n: int, remedy: str = "base_k") -> int:
@@ -44,6 +47,7 @@ def power_of_two(name: str, n: int, remedy: str = "base_k") -> int:
             f"topology {name}: n={n} must be a power of two, at least 2; for any n use {remedy} "
             "as the topology"
         )
+    check_nodes(name, n)
     return n.bit_length() - 1
 
 

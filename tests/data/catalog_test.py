@@ -96,8 +96,16 @@ def test_placeholders_have_its_shapes(tmp_path):
         assert (found.input_shape, found.classes, len(found.train)) == (SHAPE, CLASSES, 24)
 
 
-def as_tfrecords(path):
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"fileFormat": "tfrecord"}))
+def as_tfrecords(path, **fields):
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"fileFormat": "tfrecord"} | fields))
+
+
+def test_a_dataset_is_prepared_if_one_of_its_formats_is_array_record(tmp_path):
+    as_tfrecords(path := write(tmp_path / "pets"))
+    assert catalog.Entry("pets").splits(tmp_path) is None
+    as_tfrecords(path, alternativeFileFormats=["array_record"])
+    assert catalog.Entry("pets").splits(tmp_path)
+    assert len(data.load("pets", tmp_path).train)
 
 
 @pytest.mark.parametrize(

@@ -2,14 +2,18 @@
 
 import gzip
 import json
+import pydoc_data.topics
+import re
 
 import numpy as np
 import pyarrow.parquet
 import pytest
+import tokenizers
 
 from jaxdec import data
+from jaxdec.data import huggingface
 from jaxdec.data.chats import tokenized
-from jaxdec.data.chats.chat_tokenizer import ChatTokenizer
+from jaxdec.data.chats.chat_tokenizer import ChatTokenizer, Rendered
 from tests.support import tiny_llama
 from tests.support.chat_rows import examples, load, only
 from tests.support.tiny_llama import END, START, chat, write_records
@@ -30,6 +34,25 @@ LINES = [json.dumps(each, ensure_ascii=False) for each in RECORDS]
 def test_all_kinds_of_records_are_a_conversation(record, tmp_path):
     text = f"{START}user\nAdd.\n\n1 2{END}\n{START}assistant\n3{END}"
     assert only(record, tmp_path) == [(text, f"3{END}")]
+
+
+@pytest.mark.parametrize("kind", ["bytes", "metaspace", "prefix"])
+def test_a_long_text_has_the_tokens_of_its_whole(kind, tmp_path):
+    text = "".join(pydoc_data.topics.topics.values())[:70_000] + "很久以前。\n" * 6_000
+    if kind == "bytes":
+        made = tokenizers.ByteLevelBPETokenizer()
+    else:
+        made = tokenizers.SentencePieceBPETokenizer()
+    made.train_from_iterator([text[-20:], text[:20_000]], 500, special_tokens=["<unk>", END])
+    if kind == "prefix":  # No cut is possible, because each piece would get a space.
+        made.normalizer = tokenizers.normalizers.Prepend("▁")
+    model = tiny_llama.write(tmp_path)
+    made.save(str(tmp_path / "tokenizer.json"))
+    whole, start = made.encode(text), text.index(" the ", 40_000)
+    example = Rendered(text, [(start, len(text))], is_plain=False)
+    ((ids, learned),) = ChatTokenizer(huggingface.resolve(model)).encode([example])
+    assert ids.tolist() == whole.ids
+    assert learned.tolist() == [end > start for _, end in whole.offsets]
 
 
 def test_without_a_template_a_prompt_is_continued(tmp_path):
@@ -214,5 +237,8 @@ def test_a_log_shows_the_progress(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("jaxdec.data.progress._LOG_SECONDS", 0)
     for name, value in {"CACHED_BYTES": 0, "_BATCH": 20}.items():
         monkeypatch.setattr(tokenized, name, value)
-    load(write_records(tmp_path / "[a].jsonl", RECORDS[:1] * 39 + RECORDS[1:2]), data_dir=tmp_path)
-    assert capsys.readouterr().err == "tokenizing [a].jsonl: 50%\ntokenizing [a].jsonl: 100%\n"
+    padded = (" " * 10**5 + line for line in LINES[:1] * 39 + LINES[1:2])  # Files are read ahead.
+    (path := tmp_path / "[a].jsonl").write_text("\n".join(padded), encoding="utf-8")
+    load(path, data_dir=tmp_path)
+    shown = capsys.readouterr().err
+    assert re.fullmatch(r"tokenizing \[a\].jsonl: 5\d%\ntokenizing \[a\].jsonl: 100%\n", shown)

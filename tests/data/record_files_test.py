@@ -48,23 +48,20 @@ def test_tsv_need_not_be_quoted(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("text", "expected", "remark"),
+    ("text", "expected"),
     [
-        ('"a\tb\nc\td\n\ne"\tf\n', [('"a', "b"), ("c", "d"), ('e"', "f")], "read as text"),
-        ('a\t"b\r\nc\td"\r\n', [("a", '"b'), ("c", 'd"')], "read as text"),
-        ('a\t"b\nc"\td\n', [("a", '"b'), ('c"', "d")], "read as text"),
-        ('"a\tb"\n', [('"a', 'b"')], "read as text"),
-        ('a\t"b\nc"\n"d\te"\tf\n', [("a", "b\nc"), ("d\te", "f")], ""),
-        ('a\t"if b:\n\tc"\n', [("a", "if b:\n\tc")], "join several lines"),
-        ('a\t"b\nc"\nd\t"e\nf\tg"\n', [("a", "b\nc"), ("d", "e\nf\tg")], "join several lines"),
+        ('"a\tb\nc\td\n\ne"\tf\n', [('"a', "b"), ("c", "d"), ('e"', "f")]),
+        ('a\t"b\r\nc\td"\r\n', [("a", '"b'), ("c", 'd"')]),
+        ('a\t"b\nc"\td\n', [("a", '"b'), ('c"', "d")]),
+        ('"a\tb"\n', [('"a', 'b"')]),
+        ('a\t"b\nc"\n"d\te"\tf\n', [("a", "b\nc"), ("d\te", "f")]),
+        ('a\t"if b:\n\tc"\n', [("a", "if b:\n\tc")]),
+        ('a\t"b\nc"\nd\t"e\nf\tg"\n', [("a", "b\nc"), ("d", "e\nf\tg")]),
     ],
 )
-def test_quotation_marks_join_lines_only_in_tsv_that_is_quoted(text, expected, remark, tmp_path):
+def test_quotation_marks_join_lines_only_in_tsv_that_is_quoted(text, expected, tmp_path):
     (path := tmp_path / "a.tsv").write_bytes(f"prompt\tcompletion\n{text}".encode())
-    records = list(record_readers.read(path, lambda names: "prompt" in names))
-    assert [tuple(x.fields.values()) for x in records] == expected
-    notes = [note for x in records for note in x.notes]
-    assert [x.endswith(remark) for x in notes] == [True] * bool(remark)
+    assert read(path) == expected
 
 
 @pytest.mark.parametrize(
@@ -73,7 +70,7 @@ def test_quotation_marks_join_lines_only_in_tsv_that_is_quoted(text, expected, r
         (COMMAS.encode("cp1252"), "is not UTF-8 text"),
         (b"prompt,completion\na,b\nHi, you,c\n", "line 3: the row has 3 cells"),
         (b'prompt,completion\n"a,b\nc,d\n', "line 2: .* stray quotation mark"),
-        (b"Frage;Antwort\na;b\n", r"\['Frage', 'Antwort'\].* data.columns"),
+        (b"Frage;Antwort\na;b\n", r"\['Frage', 'Antwort'\]"),
         (b"prompt,completion,prompt\na,b,c\n", "several columns named 'prompt'"),
         (b"PK\x03\x04", "save it as CSV"),
     ],

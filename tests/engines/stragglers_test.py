@@ -163,7 +163,7 @@ def test_a_stored_trace_in_pieces_opens():
 def test_a_result_that_may_not_fit_is_announced(monkeypatch):
     run = make_run(np.zeros(1000, np.float32), lambda w, x: w.sum())
     hosts = [(f"host{rank // 4}", rank) for rank in range(128)]
-    monkeypatch.setattr(mpi_result, "_host_memory", lambda: 4e6)
+    monkeypatch.setattr(mpi_result.limits, "host_memory", lambda: 4e6)
     with pytest.warns(UserWarning, match="128 models .* 0.0041 GB .* on host1; pass a workdir"):
         mpi_result.warn_if_too_large(run, types.SimpleNamespace(rank=4, size=128, hosts=hosts))
     mpi_result.warn_if_too_large(run, types.SimpleNamespace(rank=0, size=8, hosts=hosts[:8]))

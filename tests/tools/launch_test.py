@@ -315,8 +315,7 @@ def test_mpirun_says_where_process_0_is(tmp_path):
         text=True,
         check=False,
     )
-    flags = f"--with-ft ulfm --hostfile {tmp_path}/hosts --map-by ppr:1:node"
-    assert done.stdout.startswith(f"big-1:9999 {flags} ")
+    assert re.match(r"big-1:9999 --with-ft ulfm --hostfile \S+ --map-by ppr:1:node ", done.stdout)
     assert done.stdout.endswith(" python -m jaxdec --config=a\n")
     assert " -x JAX_COORDINATOR_ADDRESS " in done.stdout
     empty = subprocess.run(
@@ -474,6 +473,18 @@ def test_ucx_takes_the_place_of_fault_tolerance(tmp_path):
 @pytest.mark.parametrize("engine", ["spmd", "peers"])
 def test_slurm_leaves_neither_binding_nor_variables_to_the_site(engine, tmp_path):
     assert " --cpu-bind=none --export=ALL " in _slurm_file(engine, tmp_path).stdout
+
+
+def test_open_mpi_gets_a_plain_host_file(tmp_path):
+    _stand_ins(tmp_path, mpirun=f'echo "$JAX_COORDINATOR_ADDRESS"; cat "$4"; {SUCCESS}')
+    env = {"PATH": f"{tmp_path}:{PATH}"}
+    command = [LAUNCH / "mpirun.sh", hosts := tmp_path / "hosts", "train"]
+    hosts.write_bytes("a slots=2\rb".encode("utf-16"))
+    assert subprocess.check_output(command, env=env) == b"a:9999\na slots=2\nb\n"
+    hosts.write_text("a:4\n")
+    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1)
+    assert "'a:4', which Open MPI cannot read" in done.stderr
 
 
 def test_python_need_not_see_the_host_file(tmp_path):

@@ -7,7 +7,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from jaxdec import topology
+from jaxdec import limits, topology
 from jaxdec.topology import from_file, from_networkx, graph_files, read_graph
 
 EDGES = [("Oslo", "Bodø"), ("Bodø", "Tromsø"), ("Bodø", "Alta")]
@@ -40,10 +40,11 @@ def saved(tmp_path):
         rows("7,{1},road,{0}\n", ",target,type,source\n"),
         rows("{} {} {{}}\n"),
         rows("{} {} 0,5\n"),
+        rows("{},{}\n", "4\n"),
         "\n".join(nx.generate_graphml(nx.Graph(EDGES))),
         "\n".join(nx.generate_gml(nx.Graph(EDGES))),
     ],
-    ids=range(11),
+    ids=range(12),
 )
 def test_each_form_gives_the_same_graph(content, saved):
     found = from_file(saved(content))
@@ -81,6 +82,11 @@ def test_gml_may_repeat_links_and_labels(saved):
         ("head tail\na b\nb c\n", r"\['head', 'tail'\] are outside.*subgraph.*read_graph"),
         ("1;2\n2;1.000\n", "line 2: the node '1.000' is a missing value or a formatted number"),
         ("1,2\n#N/A,2\n", "line 2: the node '#N/A'"),
+        ("4\n0 1\n1 2\n", "a count of 4 nodes, but its edges name 3"),
+        ("3 2\n1 2\n1 3\n", "line 1 may be an edge, or count the nodes and edges"),
+        ("3 2\n1 2\n2 1\n1 3\n3 1\n", "line 1 may be an edge, or count"),
+        ("My roads\n1\t2\n", "line 1 has words, but all other nodes are numbers"),
+        ('a,"b\nc",d\n', "line 1: a quoted name does not end"),
         ("source,target\n", "holds no edges"),
         ("%%MatrixMarket matrix\n2 2 1\n1 2\n", "Matrix Market"),
         ("%MatrixMarket matrix\n2 2 1\n1 2\n", "Matrix Market"),
@@ -208,19 +214,26 @@ def test_numbers_that_are_not_what_they_seem_are_reported(saved):
     assert len(read_graph(saved("% bip unweighted\n1 3\n2 3\n"))) == 3
     with pytest.raises(ValueError, match="is marked as bipartite, but '1' is in both"):
         read_graph(saved("% bip unweighted\n1 1\n1 2\n"))
-    with pytest.raises(ValueError, match="line 1 is the size line of Matrix Market"):
+    with pytest.raises(ValueError, match="line 1 may be an edge, or count"):
         read_graph(saved("2 2 1\n1 2\n", "links.mtx"))
 
 
 @pytest.mark.parametrize("content", [GML, GRAPHML], ids=["GML", "GraphML"])
-@pytest.mark.parametrize("limit", ["MAX_DENSE_NODES", "MAX_MESSAGES", "MAX_BYTES"])
+@pytest.mark.parametrize("limit", ["MAX_DENSE_NODES", "MAX_MESSAGES", "WHOLE_FILE"])
 def test_an_oversized_file_is_not_parsed(content, limit, saved, monkeypatch):
     text = content.format("weight")
     path = saved(gzip.compress(text.encode()), "links.gz")
-    size = {"MAX_DENSE_NODES": 3, "MAX_MESSAGES": 2, "MAX_BYTES": len(text)}[limit]
-    monkeypatch.setattr(graph_files, limit, size)
+    size = {"MAX_DENSE_NODES": 3, "MAX_MESSAGES": 2, "WHOLE_FILE": len(text)}[limit]
+
+    def allow(most):
+        if limit == "WHOLE_FILE":
+            monkeypatch.setattr(limits, limit, limits.WHOLE_FILE._replace(most=most))
+        else:
+            monkeypatch.setattr(graph_files, limit, most)
+
+    allow(size)
     assert len(read_graph(path)) == 3
-    monkeypatch.setattr(graph_files, limit, size - 1)
+    allow(size - 1)
     monkeypatch.delattr(nx, "parse_gml")
     monkeypatch.delattr(nx, "parse_graphml")
     with pytest.raises(ValueError, match=r"links\.gz.* exceeds the limit"):

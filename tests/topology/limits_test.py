@@ -68,6 +68,27 @@ def test_too_many_edges_are_refused(make, message):
         make()
 
 
+@pytest.mark.parametrize("name", sorted(topology.BUILTIN - {"from_file", "from_matrices"}))
+def test_no_graph_has_millions_of_nodes(name):
+    with pytest.raises(ValueError, match="exceeds the limit"):
+        topology.NAMES[name](2**40)
+
+
+@pytest.mark.parametrize(
+    ("name", "n", "fields", "message"),
+    [
+        ("random_matching", 4, {"period": 10**9}, "100,000 random rounds"),
+        ("equi_dynamic", 2**16, {"period": 10**4}, "33,554,432 messages"),
+        ("ring", 4, {"period": 10**9, "drop_probability": 0.1}, "100,000 random rounds"),
+        ("ring", 4, {"mean_every": 10**9}, "10,000,000 steps"),
+        ("equi_static", 4, {"k": 10**9}, "neighbours"),
+    ],
+)
+def test_a_mistyped_period_or_degree_is_refused(name, n, fields, message):
+    with pytest.raises(ValueError, match=message):
+        topology.by_name(name, n, **fields)
+
+
 def test_a_global_average_may_have_any_number_of_neighbours(monkeypatch):
     monkeypatch.setattr(core, "MAX_NEIGHBOURS", 2)
     assert fit(4, topology="complete").model == 0.75
@@ -86,3 +107,10 @@ def test_local_steps_run_up_to_their_limit():
         assert fit(local_steps=10**6).model == 0.75
     with pytest.raises(ConfigError, match="limit of 10,000,000; use at most 3333333 local steps"):
         fit(8, local_steps=10**12)
+
+
+def test_nodes_that_exceed_the_memory_of_the_host_are_refused(monkeypatch):
+    monkeypatch.setattr("jaxdec.limits.host_memory", lambda: 2 * 4 * 4)
+    fit(4)
+    with pytest.raises(ConfigError, match="weights and gradients of 8 nodes would take"):
+        fit(8)

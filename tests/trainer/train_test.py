@@ -515,6 +515,12 @@ ALLREDUCE = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
             "wire_dtype='bfloat16' is set, but deep_squeeze encodes",
         ),
         ({"seed": -1}, "config.seed=-1"),
+        ({"seed": 10**30}, "config.seed=10+ exceeds the limit"),
+        ({"nodes": 10**7}, "config.nodes=10+ exceeds the limit of 1,048,576 nodes"),
+        ({"batch_size": 2**40}, "config.batch_size=.* exceeds the limit"),
+        ({"data.workers": 10**5}, "config.data.workers=10+ exceeds the limit"),
+        ({"model.hidden": (10**7, 10**7)}, "the model 'mlp' would take .* GB of memory"),
+        ({"wandb": "team/project"}, "config.wandb=team/project .* set WANDB_ENTITY"),
         ({"label_smoothing": 1.0}, "config.label_smoothing=1.0"),
         ({"model.hidden": (0,)}, r"model.hidden=\(0,\)"),
         (

@@ -12,10 +12,13 @@ import numpy as np
 from jaxdec import errors
 from jaxdec.data.chats.chat_template import ChatTemplate, Messages, Span
 from jaxdec.data.huggingface import Repository
+from jaxdec.data.pieces import PIECE, cut
 from jaxdec.errors import DataError
 
 # The usual names of an end token, for a tokenizer.json that comes without a config.
 _END_TOKENS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[EOS]")
+_BATCH = 16 * PIECE  # About this many characters are tokenized together.
+_CONTEXT = 256  # A cut is tested with this many characters on each side.
 
 
 class Tokens(NamedTuple):
@@ -155,16 +158,23 @@ class ChatTokenizer:
         return Rendered(*whole, is_plain=False, parts=[Rendered(*x, is_plain=False) for x in parts])
 
     def encode(self, examples: Sequence[Rendered]) -> list[Tokens]:
-        """Tokenizes examples, on all cores."""
-        found = dict(self._by_sizes(examples))
-        rest = {i: each for i, each in enumerate(examples) if i not in found}
-        texts = [each.text for each in rest.values()]
-        encodings = self._tokenizer.encode_batch(texts, add_special_tokens=False)
-        found.update(zip(rest, map(self._by_offsets, rest.values(), encodings), strict=True))
-        return [found[i] for i in range(len(examples))]
+        """Tokenizes examples on all cores, and long ones in pieces."""
+        pieces = [self._pieces(each) for each in examples]
+        flat = list(itertools.chain.from_iterable(pieces))
+        ends = itertools.accumulate(len(each.text) for each in flat)
+        batches = itertools.groupby(zip(flat, ends, strict=True), lambda x: x[1] // _BATCH)
+        encoded = (x for _, batch in batches for x in self._encode([each for each, _ in batch]))
+        found = []
+        for example, own in zip(examples, pieces, strict=True):
+            tokens = joined([next(encoded) for _ in own]) if len(own) > 1 else next(encoded)
+            found.append(self._as_document(example, tokens) if example.is_plain else tokens)
+        return found
 
     def ids(self, texts: Sequence[str]) -> list[list[int]]:
         """Tokenizes texts on all cores, and adds no begin or end tokens."""
+        if any(len(text) > PIECE for text in texts):
+            examples = [Rendered(text, (), is_plain=False) for text in texts]
+            return [each.ids.tolist() for each in self.encode(examples)]
         encodings = self._tokenizer.encode_batch_fast(texts, add_special_tokens=False)
         return [encoding.ids for encoding in encodings]
 
@@ -174,10 +184,7 @@ class ChatTokenizer:
         Raises:
           DataError: The tokenizer has no end token.
         """
-        sample = self._tokenizer.encode("a")
-        inside = [i for i, is_added in enumerate(sample.special_tokens_mask) if not is_added]
-        before = sample.ids[: min(inside, default=0)]
-        after = sample.ids[max(inside, default=-1) + 1 :]
+        before, after = self._marks
         usual = [i for i, text in self.added.items() if text in _END_TOKENS]
         if end := after or _listed(self._eos) or sorted(usual)[:1]:
             return before, end
@@ -188,14 +195,48 @@ class ChatTokenizer:
 
     def begin_tokens(self) -> set[int]:
         """Returns the ids that mark the beginning of a text, if it begins with one of them."""
-        sample = self._tokenizer.encode("a")
-        added = sample.ids[:1] if any(sample.special_tokens_mask[:1]) else []
         named = self._tokenizer.token_to_id(self.special.get("bos_token", ""))
-        return {*added, *_listed(named)}
+        return {*self._marks[0][:1], *_listed(named)}
 
     def decode(self, ids: Sequence[int]) -> str:
         """Returns the text of some tokens, including special ones."""
         return self._tokenizer.decode(list(ids), skip_special_tokens=False)
+
+    @functools.cached_property
+    def _marks(self) -> tuple[list[int], list[int]]:
+        """The ids that the tokenizer adds before and after a text."""
+        sample = self._tokenizer.encode("a")
+        inside = [i for i, is_added in enumerate(sample.special_tokens_mask) if not is_added]
+        return sample.ids[: min(inside, default=0)], sample.ids[max(inside, default=-1) + 1 :]
+
+    def _pieces(self, example: Rendered) -> list[Rendered]:
+        """Cuts an example where that changes no token."""
+        text, spans, is_plain, _ = example
+        if len(text) <= PIECE:
+            return [example]
+        ends = itertools.accumulate(len(part) for part, is_last in cut([text]) if not is_last)
+        edges = [0, *(end for end in ends if self._is_boundary(text, end)), len(text)]
+        pieces = []
+        for start, stop in itertools.pairwise(edges):
+            own = [(max(a - start, 0), b - start) for a, b in spans if a < stop and b > start]
+            pieces.append(Rendered(text[start:stop], own, is_plain))
+        return pieces
+
+    def _is_boundary(self, text: str, at: int) -> bool:
+        before, after = text[max(at - _CONTEXT, 0) : at], text[at : at + _CONTEXT]
+        if not (before[-1].isspace() or after[0].isspace()):
+            return False  # Within a word, the tokens may depend on where it began.
+        first, second, both = self.ids([before, after, before + after])
+        return first + second == both
+
+    def _encode(self, examples: Sequence[Rendered]) -> list[Tokens]:
+        found = dict(self._by_sizes(examples))
+        rest = {i: each for i, each in enumerate(examples) if i not in found}
+        texts = [each.text for each in rest.values()]
+        encodings = self._tokenizer.encode_batch(texts, add_special_tokens=False)
+        for (i, each), encoding in zip(rest.items(), encodings, strict=True):
+            found[i] = marked(encoding, each.spans)
+        return [found[i] for i in range(len(examples))]
 
     def _by_sizes(self, examples: Sequence[Rendered]) -> Iterator[tuple[int, Tokens]]:
         """Yields the index and tokens of the conversations whose bytes the tokens add up to.
@@ -227,22 +268,28 @@ class ChatTokenizer:
         sizes[list(self.added)] = [len(text.encode()) for text in self.added.values()]
         return sizes
 
-    def _by_offsets(self, example: Rendered, encoding: Any) -> Tokens:
-        if example.is_plain:
-            bare, encoding = encoding.ids, self._tokenizer.post_process(encoding)
-        ids, learned = marked(encoding, example.spans)
-        if not example.is_plain:
-            return Tokens(ids, learned)
-        if bare and encoding.special_tokens_mask[0] and ids[0] == bare[0]:
-            ids, learned = ids[1:], learned[1:]  # The text has its own begin token.
-        if bare and encoding.special_tokens_mask[-1] and ids[-1] == bare[-1]:
-            ids, learned = ids[:-1], learned[:-1]
+    def _as_document(self, example: Rendered, tokens: Tokens) -> Tokens:
+        """Adds the tokenizer's marks, unless the text has its own, and a learned end token."""
+        before, after = self._marks
+        before = before[1:] if tokens.ids[:1].tolist() == before[:1] else before
+        after = after[:-1] if tokens.ids[-1:].tolist() == after[-1:] else after
+        is_learned = any(start == 0 < end for start, end in example.spans)
+        first, last = (
+            Tokens(np.array(x, np.int32), np.full(len(x), is_learned)) for x in (before, after)
+        )
+        ids, learned = joined([first, tokens, last])
         if len(ids) and ids[-1] == self._eos:
             ids, learned = ids[:-1], learned[:-1]
         return Tokens(np.append(ids, np.array(self._eos, np.int32)), np.append(learned, True))
 
     def _template(self, source: str) -> ChatTemplate:
         return ChatTemplate(source, self.special, self.added.values(), self._ends)
+
+
+def joined(tokens: Sequence[Tokens]) -> Tokens:
+    """Concatenates any number of examples."""
+    empty = Tokens(np.zeros(0, np.int32), np.zeros(0, bool))
+    return Tokens(*map(np.concatenate, zip(empty, *tokens, strict=True)))
 
 
 def marked(encoding: Any, spans: Sequence[Span]) -> Tokens:

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdec.data import record_readers
-from jaxdec.data.chats.chat_tokenizer import ChatTokenizer, Rendered, Tokens
+from jaxdec.data.chats.chat_tokenizer import ChatTokenizer, Rendered, Tokens, joined
 from jaxdec.data.chats.prompt_tokens import Aligner
 from jaxdec.data.chats.record_forms import Forms, Text
 from jaxdec.data.progress import Progress
@@ -27,7 +27,8 @@ CACHED_BYTES = 100_000  # Smaller files take no time, and would only fill the ca
 _BATCH = 512  # records that are tokenized together
 _CODE = (
     *("chat_template", "chat_tokenizer", "record_forms", "../record_readers"),
-    *("prompt_tokens", "template_sandbox", "tokenized"),
+    *("prompt_tokens", "template_sandbox", "tokenized", "../pieces"),
+    *("../../files/json_files", "../../files/tables", "../../files/text"),
 )
 
 
@@ -101,19 +102,16 @@ class Reader:
         settings = self._tokenizer.digest(), self._forms.columns, self._variables
         return json.dumps(settings if self._splits else [*settings, "whole"]).encode()
 
-    def _records(self, path: pathlib.Path) -> Iterator[record_readers.Record]:
-        return record_readers.read(path, self._forms.is_record)
-
     def _tokenize(self, path: pathlib.Path, show: Callable[[float], None]) -> File:
         counts: collections.Counter[str] = collections.Counter()
         first: dict[str, str] = {}
         tokens: list[Tokens] = []
         lengths, parts, whole_lengths, keys, places, is_text = [], [], [], [], [], []
-        records = self._records(path)
+        records = record_readers.read(path, self._forms.is_record)
         while batch := list(itertools.islice(records, _BATCH)):
             examples = []
             for record in batch:
-                notes = set(record.notes)
+                notes: set[str] = set()
                 with _at(path, record.place):
                     found = self._render(record.fields, notes)
                 for note in sorted(notes):
@@ -131,10 +129,10 @@ class Reader:
                 parts.append(len(split))
                 whole_lengths.append(len(whole.ids))
             lengths += [len(each.ids) for each in encoded]
-            tokens.append(_joined(encoded))
+            tokens.append(joined(encoded))
             show(batch[-1].progress)
         return File(
-            *_joined(tokens),
+            *joined(tokens),
             np.array(lengths, int),
             np.array(parts, int),
             np.array(whole_lengths, int),
@@ -168,11 +166,6 @@ class Reader:
             )
         text = json.dumps(content, ensure_ascii=False, default=str)
         return rendered, hashlib.sha256(text.encode()).digest()
-
-
-def _joined(tokens: list[Tokens]) -> Tokens:
-    empty = Tokens(np.zeros(0, np.int32), np.zeros(0, bool))
-    return Tokens(*map(np.concatenate, zip(empty, *tokens, strict=True)))
 
 
 @contextlib.contextmanager

@@ -24,7 +24,7 @@ import numpy as np
 from jaxdec.data import prepared
 from jaxdec.data.parallel_text import translation
 from jaxdec.errors import DataError
-from jaxdec.topology import text_files
+from jaxdec.files.text import read
 
 NAME = "trans_de_en"
 NEEDS = "Debian's package trans-de-en, or --source=FILE of its dictionary; jaxdec[text]"
@@ -104,10 +104,7 @@ def prepare(
             f"{path} does not exist; run apt-get install trans-de-en, or pass the dictionary as "
             "--source=FILE"
         )
-    try:
-        pairs = sentence_pairs(text_files.read(path))
-    except ValueError as error:
-        raise DataError(str(error)) from error
+    pairs = sentence_pairs(read(path))
     if len(pairs) < 10:
         raise DataError(
             f"{path} holds {len(pairs)} sentence pairs; at least 10 are needed, so pass the "

@@ -16,6 +16,7 @@ from typing import Any, TextIO
 import numpy as np
 from rich.progress import track
 
+from jaxdec import limits
 from jaxdec.data import prepared
 from jaxdec.data.dataset import Dataset
 from jaxdec.data.parallel_text.buckets import BucketedNodeBatches
@@ -31,7 +32,7 @@ from jaxdec.data.parallel_text.sentence_pairs import (
     Texts,
 )
 from jaxdec.errors import DataError
-from jaxdec.topology import text_files
+from jaxdec.files.text import opened
 
 SPLITS = ("train", "valid", "test")
 SIDES = ("source", "target")
@@ -188,8 +189,11 @@ def load(name: str, data_dir: pathlib.Path, languages: tuple[str, str]) -> Trans
 
 
 def lines(path: pathlib.Path) -> Iterator[str]:
-    r"""Returns the stripped lines of a text file. Only \n counts as a line ending."""
-    return map(str.strip, text_files.lines(path))
+    r"""Yields the stripped lines of a text file. Where there is a \n, \r does not end a line."""
+    with opened(path, newline="") as file:
+        has_line_feeds = "\n" in file.read()
+    with opened(path, newline="\n" if has_line_feeds else None) as file:
+        yield from map(str.strip, file)
 
 
 def _read(folder: pathlib.Path, languages: tuple[str, str]) -> Translation:
@@ -271,7 +275,11 @@ def _write_pairs(
         source_path, target_path = (folder / f"{split}.{language}.txt" for language in languages)
         with _open_for_writing(source_path) as sources, _open_for_writing(target_path) as targets:
             for pair in track(pairs, split):
-                encoded = [tokenizer.encode(text, add_eos=True) for text in pair]
+                if split != "train" and max(map(len, pair)) > limits.SENTENCE.most:
+                    subject = f"the {split} sentence {max(pair, key=len)[:40]!r}"
+                    raise limits.SENTENCE.error(subject, "put one sentence on each line")
+                # The beginning of a longer one suffices to drop it.
+                encoded = [tokenizer.encode(x[: limits.SENTENCE.most], add_eos=True) for x in pair]
                 if split == "train" and not all(1 < len(text) <= LONGEST for text in encoded):
                     dropped += 1
                     continue

@@ -102,7 +102,7 @@ def _from_files(
                 f"{path} {what}; --source needs {_files(languages)}, with one sentence per line"
             )
     for source, target in paths.values():
-        counts = _count(source), _count(target)
+        counts = [sum(1 for _ in translation.lines(path)) for path in (source, target)]
         if counts[0] != counts[1]:
             raise DataError(
                 f"{source} has {counts[0]:,} lines, but {target} has {counts[1]:,}; each line "
@@ -116,13 +116,6 @@ def _files(languages: tuple[str, str]) -> str:
     return FILES.replace(".de", f".{languages[1]}")
 
 
-def _count(path: pathlib.Path) -> int:
-    try:
-        return sum(1 for _ in translation.lines(path))
-    except ValueError as error:
-        raise DataError(str(error)) from error
-
-
 def _sha256(path: pathlib.Path) -> str:
     with open(path, "rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
@@ -132,7 +125,7 @@ def _from_tfds(
     name: str, languages: tuple[str, str], tfds_name: str, data_dir: pathlib.Path
 ) -> tuple[dict[str, Any], dict[str, RecordPairs]]:
     """Returns the TFDS version and the pairs of each split, downloading them if necessary."""
-    if records.newest(tfds_name, data_dir) is None:
+    if records.usable(tfds_name, data_dir) is None:
         importlib.import_module("tensorflow_datasets.translate.wmt14")  # registers the builder
         try:
             records.prepare(tfds_name, data_dir)

@@ -1,13 +1,12 @@
 """Reads a folder of .txt or .jsonl files as UTF-8 bytes."""
 
-import json
 import pathlib
 from collections.abc import Iterator, Mapping
 
 import numpy as np
 
 from jaxdec.errors import DataError
-from jaxdec.topology import text_files
+from jaxdec.files import json_files, text
 
 # Large files are cut into sections, so that a corpus of one file has a test split too.
 _SECTIONS = 25
@@ -41,31 +40,26 @@ def sections(paths: Mapping[str, pathlib.Path]) -> Iterator[tuple[str, np.ndarra
     size = min(max(total // _SECTIONS, _MIN_SECTION_BYTES), _MAX_SECTION_BYTES)
     for name, path in paths.items():
         pending = bytearray()
-        try:
-            for line in _documents(path) if _suffix(path) == ".jsonl" else text_files.lines(path):
-                pending += line.encode(errors="replace")
+        with text.opened(path, newline="") as file:
+            for part in _documents(file) if _suffix(path) == ".jsonl" else iter(file.read, ""):
+                pending += part.encode(errors="replace")
                 while len(pending) >= 2 * size:
                     yield name, np.frombuffer(pending[:size], np.uint8)
                     del pending[:size]
-        except ValueError as error:
-            raise DataError(str(error)) from error
         if pending:
             yield name, np.frombuffer(pending, np.uint8)
 
 
 def _suffix(path: pathlib.Path) -> str:
     """Returns a file's extension, ignoring a compression suffix: ".txt" for "a.txt.gz"."""
-    return (path.with_suffix("") if path.suffix in text_files.COMPRESSED else path).suffix.lower()
+    return (path.with_suffix("") if path.suffix in text.COMPRESSED else path).suffix.lower()
 
 
-def _documents(path: pathlib.Path) -> Iterator[str]:
-    for number, line in enumerate(text_files.lines(path), 1):
-        if not line.strip():
-            continue
-        try:
-            yield json.loads(line)["text"] + "\n"
-        except (KeyError, TypeError, ValueError) as error:
-            raise ValueError(
-                f'{path}, line {number}: {line.strip()[:60]!r} has no "text" string; write one '
-                'JSON object per line, such as {"text": "..."}'
-            ) from error
+def _documents(file: text.TextFile) -> Iterator[str]:
+    for place, fields in json_files.values(file):
+        if not (isinstance(fields, dict) and isinstance(fields.get("text"), str)):
+            raise DataError(
+                f'{file.name}, {place}: {fields!r:.60} has no "text" string; write one JSON object '
+                'per line, such as {"text": "..."}'
+            )
+        yield fields["text"] + "\n"

@@ -32,7 +32,7 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
         return
     rows = cifar10_archive.read(source)
     digest = hashlib.sha256(b"".join(x.tobytes() for x in rows.values())).hexdigest()
-    if existing := records.newest("cifar10", data_dir):
+    if existing := records.usable("cifar10", data_dir):
         record_writer.check_source(existing, source, lambda: digest)
     else:
         _write(data_dir.expanduser() / records.OURS / "cifar10" / "3.0.2", rows, digest)

@@ -21,6 +21,7 @@ from jaxdec.errors import DataError
 # The subfolder of data_dir in which we prepare datasets of the TFDS catalog. TFDS would give any
 # program whatever is in DATA_DIR/NAME, even a subset, or a format that `tfds.load` cannot read.
 OURS = "jaxdec_tfds"
+_FORMAT = "array_record"
 _READERS = 3  # Threads per call, which hide the latency of a disk. TFDS would start one per shard.
 _CHUNK = 256  # Records that a pass over the split reads at a time.
 
@@ -35,6 +36,16 @@ def newest(tfds_name: str, data_dir: pathlib.Path) -> pathlib.Path | None:
     """Returns the folder of the newest prepared version of a dataset, or None."""
     versions = _versions(location(tfds_name, data_dir))
     return versions[max(versions)] if versions else None
+
+
+def usable(tfds_name: str, data_dir: pathlib.Path) -> pathlib.Path | None:
+    """Like `newest`, but None if the dataset is not in ArrayRecord format."""
+    folder = newest(tfds_name, data_dir)
+    return folder if folder and _has_array_records(_builder(tfds_name, folder, data_dir)) else None
+
+
+def _has_array_records(builder: Any) -> bool:
+    return any(each.value == _FORMAT for each in builder.info.available_file_formats())
 
 
 def _versions(folder: pathlib.Path) -> dict[tuple[int, ...], pathlib.Path]:
@@ -73,16 +84,16 @@ class Records:
         self.place = f"the {split} split of {name}"
         builder = _builder(name, folder, data_dir)
         info = builder.info
-        if info.file_format != tfds.core.FileFormat.ARRAY_RECORD:
+        if not _has_array_records(builder):
+            command = prepared.command(name, data_dir)
             raise DataError(
                 f"data.name={name!r} is stored in {folder} in the format {info.file_format.value}, "
-                "which has no random access; prepare it again to get ArrayRecord files, in a "
-                f"folder other than {data_dir}: {prepared.command(name, pathlib.Path('FOLDER'))}"
+                f"which has no random access; for a copy that has, run: {command}"
             )
         if split not in info.splits:
             raise self._damaged(f"it has no split {split}")
         self._source = builder.as_data_source(
-            split=split, deserialize_method=tfds.decode.DeserializeMethod.RAW_BYTES
+            split, deserialize_method=tfds.decode.DeserializeMethod.RAW_BYTES, file_format=_FORMAT
         )
         lengths = np.array(info.splits[split].shard_lengths)
         open_files.allow(len(lengths))  # The shards stay open.
@@ -154,11 +165,11 @@ def splits(
     print for its examples, such as "images".
     """
     folder = newest(tfds_name, data_dir)
-    if folder is None:
+    if folder is None or not _has_array_records(builder := _builder(name, folder, data_dir)):
         return None
     return [
         prepared.Split(split, f"{info.num_examples:,} {unit}", info.num_bytes)
-        for split, info in _builder(name, folder, data_dir).info.splits.items()
+        for split, info in builder.info.splits.items()
     ]
 
 
@@ -171,7 +182,7 @@ def prepare(tfds_name: str, data_dir: pathlib.Path, manual_dir: pathlib.Path | N
       DataError: TensorFlow, the network, or the files in `manual_dir` are unavailable.
     """
     data_dir = data_dir.expanduser()
-    if newest(tfds_name, data_dir):
+    if usable(tfds_name, data_dir):
         return
     if importlib.util.find_spec("tensorflow") is None:
         raise DataError(
@@ -182,7 +193,7 @@ def prepare(tfds_name: str, data_dir: pathlib.Path, manual_dir: pathlib.Path | N
 
     download = tfds.download.DownloadConfig(manual_dir=manual_dir and manual_dir.expanduser())
     try:
-        builder = tfds.builder(tfds_name, data_dir=data_dir / OURS, file_format="array_record")
+        builder = tfds.builder(tfds_name, data_dir=data_dir / OURS, file_format=_FORMAT)
         builder.download_and_prepare(download_dir=data_dir / "downloads", download_config=download)
     except Exception as error:  # TFDS raises many unrelated exception types
         reason = " ".join(str(error).split())

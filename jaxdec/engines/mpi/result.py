@@ -1,13 +1,9 @@
 """Gathers the models of a finished run whose nodes are MPI processes."""
 
-import contextlib
-import os
-import pathlib
-
 import jax
 import numpy as np
 
-from jaxdec import storage
+from jaxdec import limits, storage
 from jaxdec._arrays import tree_bytes
 from jaxdec.distributed.world import World
 from jaxdec.engines.mpi.checkpoints import find_latest
@@ -29,21 +25,13 @@ def warn_if_too_large(program: Program, world: World) -> None:
     needed = (
         2 * world.size * len(local) * tree_bytes((program.model.params, program.model.statistics))
     )
-    memory = _host_memory()
+    memory = limits.host_memory()
     if world.rank == local[0] and needed > memory / 2:
         warn(
             f"with workdir=None, each process gathers all {world.size} models after training, "
             f"which takes {needed / 1e9:.3g} GB of the {memory / 1e9:.3g} GB of memory on {host}; "
             "pass a workdir, or the result may be lost"
         )
-
-
-def _host_memory() -> int:
-    """Returns the bytes of this host's memory, or the limit of its container if that is lower."""
-    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    with contextlib.suppress(OSError, ValueError):  # Without a limit, the file says "max".
-        return min(memory, int(pathlib.Path("/sys/fs/cgroup/memory.max").read_text()))
-    return memory
 
 
 def from_memory(evaluator: Evaluator, world: World, state: TrainState) -> tuple[Model, Model]:

@@ -4,6 +4,7 @@ import bisect
 import heapq
 import itertools
 import os
+import re
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -13,6 +14,12 @@ import numpy as np
 from jaxdec.runtime_model.compute import Compute
 from jaxdec.runtime_model.network import Network
 from jaxdec.topology import array_files
+
+# A word for a unit of time other than seconds, also as the end of a name such as stepTimeMs.
+_OTHER_UNIT = re.compile(
+    r"((?<![^\W\d_])|(?<=[a-z])(?=[A-Z]))"
+    r"(?i:[mnuµμ]s(ecs?)?|(milli|micro|nano)(s\w*)?|min(ute)?s?|hours?)(?![a-z])"
+)
 
 METHODS = ("ad_psgd", "allreduce", "dpsgd", "parameter_server", "wait_free")
 SERVER = -1  # the worker index of the parameter server, which has its own host
@@ -114,9 +121,15 @@ def measured(path: str | os.PathLike[str]) -> np.ndarray:
       ValueError: the file cannot be read, or is not a list of positive numbers.
     """
     try:
-        found = np.atleast_1d(np.squeeze(array_files.load(path))).astype(np.float64)
+        values, _, heading = array_files.load(path)
     except ValueError as error:
         raise ValueError(f"cannot read gradient times from {path}: {error}") from error
+    if unit := _OTHER_UNIT.search(heading):
+        raise ValueError(
+            f"{path} is headed {heading[:60]!r}, which names the unit {unit[0]!r}; convert the "
+            "times to seconds, and head them 'seconds'"
+        )
+    found = np.atleast_1d(np.squeeze(values)).astype(np.float64)
     if found.ndim != 1 or not found.size or not np.all(np.isfinite(found) & (found > 0)):
         raise ValueError(f"{path} must hold one row or column of positive times in seconds")
     return found

@@ -22,11 +22,11 @@ from typing import Any
 
 from jaxdec import errors
 from jaxdec.errors import ConfigError
+from jaxdec.files import json_files
 from jaxdec.planning.audit.targets import gpu_named, rate
 from jaxdec.runtime_model.compute import DISTRIBUTIONS, Compute
 from jaxdec.runtime_model.model import Work
 from jaxdec.runtime_model.network import ALL_REDUCES, LEAST_USUAL_RATE, Link, Network
-from jaxdec.topology import text_files
 
 VERSION = 1
 
@@ -167,7 +167,7 @@ def load(path: pathlib.Path, changes: Mapping[str, str] | None = None, devices: 
       ConfigError: the file cannot be read, or a field is missing, unknown or out of range.
     """
     try:
-        data = json.loads(text_files.read(path))
+        data = json_files.document(path)
     except (OSError, ValueError) as error:
         raise ConfigError(f"profile {path} cannot be read: {error}") from error
     if not isinstance(data, dict):

@@ -1,6 +1,5 @@
 """Extracts step times from a `jax.profiler` trace."""
 
-import json
 import pathlib
 import re
 from collections import defaultdict
@@ -10,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from jaxdec.errors import ConfigError, system_errno
-from jaxdec.topology import text_files
+from jaxdec.files import json_files
 from jaxdec.xla.hlo import COLLECTIVES
 
 _COLLECTIVE = re.compile("|".join(COLLECTIVES))
@@ -35,7 +34,7 @@ def step_seconds(folder: pathlib.Path) -> np.ndarray:
             f"--trace={folder} holds no trace; record one with --config.profile_steps=20"
         )
     try:
-        found = _executions(json.loads(text_files.read(traces[-1]))["traceEvents"])
+        found = _executions(json_files.document(traces[-1])["traceEvents"])
         if not all(np.isfinite(seconds).all() for seconds in found.values()):
             raise ValueError("a timestamp in the profiler trace is not finite")
     except (AttributeError, KeyError, OSError, OverflowError, TypeError, ValueError) as error:

@@ -186,7 +186,13 @@ def _traced(
         found = with_state(untrained)
     if found.overwritten:
         _check_overwriting(found, batch)
-    known = (x for x in jax.tree.leaves(found.pure.params) if isinstance(x, jax.Array | np.ndarray))
+    known = [x for x in jax.tree.leaves(found.pure.params) if isinstance(x, jax.Array | np.ndarray)]
+    try:
+        jax.block_until_ready(known)  # Reading an array whose allocation failed aborts the process.
+    except jax.errors.JaxRuntimeError as error:
+        if "Out of memory" not in str(error):
+            raise
+        raise ConfigError("the model does not fit into memory; use a smaller one") from error
     return dataclasses.replace(
         found, has_infinite=any(np.isinf(np.asarray(x)).any() for x in known)
     )

@@ -19,6 +19,7 @@ import sys
 import tempfile
 from collections.abc import Sequence
 
+from jaxdec import limits
 from jaxdec.config import recipes
 from jaxdec.distributed import engine_table, launchers
 from jaxdec.errors import ConfigError, HostsError
@@ -42,6 +43,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         for flag, value in (("--processes", processes), ("--devices", devices)):
             if value is not None and value < 1:
                 raise ConfigError(f"{flag}={value} must be at least 1")
+        (limits.PROCESSES if arguments.print else limits.ON_A_HOST).check("--processes", processes)
+        limits.ON_A_HOST.check("--devices", devices)
         if program[:1] == ["sweep"]:
             raise ConfigError(
                 "'sweep' cannot be launched; jaxdec sweep --print=slurm prints a job for each run"

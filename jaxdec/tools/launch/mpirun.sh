@@ -39,14 +39,13 @@ esac
 
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
-# Open MPI cannot parse the carriage returns and byte order marks that Windows editors write.
-if LC_ALL=C grep -q $'[\r\357]' "$hostfile"; then
-  LC_ALL=C tr -d '\r\357\273\277' <"$hostfile" >"$scratch/hosts"
-  hostfile=$scratch/hosts
-fi
 [ -r "$hostfile" ] || usage
 # PYTHON may be a script that prints lines of its own first, or a container without the file.
-first=$("$PYTHON" -m jaxdec.tools.launch.hostfile --text "$(cat "$hostfile")" | tail -n 1)
+read_hosts=$("$PYTHON" -m jaxdec.tools.launch.hostfile --base64 "$(base64 <"$hostfile")")
+first=$(tail -n 1 <<<"$read_hosts")
+# Open MPI cannot parse the encodings and line endings that some editors write.
+hostfile=$scratch/hosts
+sed -n 's/^jaxdec host: //p' <<<"$read_hosts" >"$hostfile"
 export JAXDEC_JOB_FILE=${JAXDEC_JOB_FILE:-once}
 # A login by ssh has none of this shell's variables. Open MPI sends them unencrypted, so keys stay here.
 settings=()

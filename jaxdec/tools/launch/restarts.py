@@ -18,7 +18,8 @@ from collections.abc import Collection, Sequence
 from concurrent import futures
 from typing import NamedTuple
 
-from jaxdec.errors import EXIT_CODES, RETRY, ConfigError, print_error
+from jaxdec.errors import EXIT_CODES, RETRY, ConfigError, DataError, print_error
+from jaxdec.files.text import read
 from jaxdec.tools.launch.attempt import Attempt
 from jaxdec.tools.launch.hostfile import entries
 
@@ -40,7 +41,7 @@ def read_hosts(path: pathlib.Path) -> dict[str, str]:
     """Returns the lines of each host in a hostfile of Open MPI, without comments."""
     own_names = "localhost", "127.0.0.1", os.uname().nodename
     lines: dict[str, str] = {}
-    for name, line in entries(path):
+    for name, line in entries(read(path)):
         host = next((x for x in lines if x in own_names), name) if name in own_names else name
         lines[host] = lines.get(host, "") + f"{line}\n"
     return lines
@@ -121,7 +122,7 @@ class Hosts:
 
     def survey(self, trusted: Collection[str] = ()) -> None:
         """Reads the file again, and probes all hosts except the `trusted` ones."""
-        with contextlib.suppress(OSError):  # An editor may be replacing the file.
+        with contextlib.suppress(DataError):  # An editor may be replacing the file.
             if (lines := read_hosts(self.path)) and list(lines) != list(self.lines):
                 say(f"{self.path} now lists {', '.join(lines)}")
                 self.forgive(self.lines.keys() - lines.keys())
@@ -340,8 +341,8 @@ def main() -> int:
     least, most, per_host, job_file, hostfile, *arguments = sys.argv[1:]
     try:
         hosts = Hosts(pathlib.Path(hostfile))
-    except OSError as error:
-        print_error(f"error: cannot read {hostfile} ({error.strerror}); list the hosts in it")
+    except DataError as error:
+        print_error(f"error: {error}")
         return INVALID
     count = min(len(hosts.lines), int(most or len(hosts.lines)))
     if not (least.isdecimal() and 1 <= int(least) <= count):

@@ -1,0 +1,1 @@
+"""Reads the text files that users bring: plain text, JSON and tables."""
