@@ -24,7 +24,6 @@ from jaxdec.distributed.placement import REPLICATED, Placement
 from jaxdec.errors import ConfigError, warn
 from jaxdec.gossip import Gossip
 from jaxdec.models import blocks, builders, sharding
-from jaxdec.models.adapters.base import by_name
 from jaxdec.models.gpt import Gpt
 from jaxdec.models.node_mesh import has_stacked
 from jaxdec.models.pure import Pure, with_master_weights
@@ -206,8 +205,7 @@ def _recalibrating(
     settings: Settings, made: Objective, dataset: data.Dataset | sources.UserData
 ) -> Settings:
     """Lets the mean model recompute its batch statistics, since those of absent nodes are stale."""
-    has_statistics = by_name(made.pure.statistics).keys() - made.assigned_state
-    if settings.recalibrate_batches or not has_statistics:
+    if settings.recalibrate_batches or not made.batch_statistics:
         return settings
     if isinstance(dataset, sources.UserData) and dataset.is_stream:
         raise ConfigError(

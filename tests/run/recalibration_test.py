@@ -21,7 +21,7 @@ def test_moving_averages_forget_their_start(momentum):
         mean = momentum * state["mean"] + (1 - momentum) * x.mean(0)
         return state | {"mean": mean, "var": state["var"] + 0.01 * (x.var(0) - state["var"])}
 
-    start = dict(mean=jnp.full(3, -70.0), var=jnp.ones(3), fixed=jnp.ones(2), key=jax.random.key(0))
+    start = dict(mean=jnp.full(3, -70.0), var=jnp.ones(3), fixed=jnp.ones(2))
     found = recompute(update, start, list(BATCHES))
     np.testing.assert_allclose(found["mean"], BATCHES.mean((0, 1)), rtol=1e-4)
     np.testing.assert_allclose(found["var"], BATCHES.var(1).mean(0), rtol=1e-4)

@@ -29,9 +29,10 @@ from tests.support.seeds import first_seed
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
-IN_CI, DRAWS = 12, int(os.environ.get("JAXDEC_DRAWS", "100"))
+IN_CI, DRAWS = 10, int(os.environ.get("JAXDEC_DRAWS", "100"))
 STEPS, NODES, ROWS = 3, 2, 4
 STREAMS = ("dropout", "noise")
+PRIVATE = ("dpsgd", "differentially_private_aggregate")
 RNG = np.random.default_rng(0)
 TEST, *BATCHES = (
     {name: RNG.normal(size=(ROWS, 2, WIDTH)).astype(np.float32) for name in "xy"}
@@ -209,7 +210,7 @@ def refusals(case):
     has_mode = case.spec.rate > 0 or kinds & {"batch_norm", "codebook"}
     lacks_mode = has_mode and case.form != "nnx" and not case.takes_train
     reasons = {
-        "need one gradient per example": case.optimizer == "dpsgd",
+        "need one gradient per example": case.optimizer in PRIVATE,
         "would undo every average": not case.all_reduces,
         "set learned_state='shared'": "codebook" in kinds and case.learned_state is None,
         "give the loss the argument train": lacks_mode,

@@ -100,7 +100,7 @@ def test_asynchronous_workers_average_shared_state_and_lose_no_change(fields):
 
 def test_absent_clients_get_the_shared_state_of_the_server():
     fields = dict(local_steps=2, outer="fedavg", topology="complete", participation=0.5, nodes=4)
-    train = jaxdec.each_node(lambda node: X + node)
+    train = jaxdec.each_node(lambda node: iter([X + node] * 4))  # No batch has to be read again.
     result = fit(MEMORY, remembering, SGD, train=train, learned_state="shared", **fields)
     first, *others = (result.node(i).state["memory"] for i in range(4))
     assert first.all()

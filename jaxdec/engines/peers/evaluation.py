@@ -8,7 +8,6 @@ import numpy as np
 
 from jaxdec._typing import PyTree
 from jaxdec.distributed.placement import REPLICATED, uncached_to_host
-from jaxdec.models.adapters.base import is_key
 from jaxdec.run.evaluation.eval_batches import row_count
 from jaxdec.run.evaluation.evaluate import Evaluation
 
@@ -31,11 +30,7 @@ class PeerEvaluation(Evaluation):
     ) -> tuple[PyTree, PyTree]:
         if self._recalibration:
             return super().mean_model(params, statistics, weights)
-
-        def on_host(x: Any) -> Any:
-            return x[0] if is_key(x) else np.array(uncached_to_host(x)[0])
-
-        return jax.tree.map(on_host, (params, statistics))
+        return jax.tree.map(lambda x: np.array(uncached_to_host(x)[0]), (params, statistics))
 
     def _consensus_distance(self, params: PyTree, statistics: PyTree, known: PyTree) -> np.ndarray:
         return np.asarray(self.consensus_distance)

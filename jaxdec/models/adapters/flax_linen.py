@@ -157,8 +157,8 @@ def split(model: Any, trainable: Any, use: Use | None) -> tuple[LinenAdapter, Ar
     seen = _Watcher(has_rng=True)
 
     def trace(variables: PyTree, use: Use) -> None:
-        fixed = nn.DenyList(["params", _fresh_name()])
-        bound = module.bind(variables, rngs=_rngs((), jax.random.key(0)), mutable=fixed)
+        mutable = nn.DenyList(["params", _fresh_name()])
+        bound = module.bind(variables, rngs={"params": jax.random.key(0)}, mutable=mutable)
         with seen.watching(bound):
             use(bound)
 

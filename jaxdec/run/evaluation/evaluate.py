@@ -87,8 +87,7 @@ class Evaluation:
         def recalibrated(params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree) -> Any:
             key = jax.random.key(0)
             after = objective(params, statistics, frozen, batch, key, train=True)[2]
-            kept = objective.assigned_state | objective.learned | objective.advanced_keys
-            return replaced(after, picked(statistics, kept))
+            return replaced(statistics, picked(after, objective.batch_statistics))
 
         replicated = placement.replicated
         lift = functools.partial(placement.lift, donate_argnums=(), out_shardings=replicated)

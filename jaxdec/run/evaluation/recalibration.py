@@ -7,10 +7,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
 from jaxdec.errors import warn
-from jaxdec.models.adapters.base import by_name
+from jaxdec.models.adapters.base import by_name, replaced
 
 _Named = dict[str, np.ndarray]
 _NEGLIGIBLE = 0.05  # The weight that the old statistics may keep without a warning.
@@ -63,12 +62,12 @@ def recompute(
     """
     old = by_name(statistics)
 
-    def replaced(values: _Named) -> PyTree:
+    def filled(values: _Named) -> PyTree:
         cast = {k: np.full(old[k].shape, x, old[k].dtype) for k, x in values.items()}
-        return jax.tree.unflatten(jax.tree.structure(statistics), (old | cast).values())
+        return replaced(statistics, cast)
 
     def after(values: _Named, batch: PyTree = batches[0]) -> _Named:
-        return _numbers(update(replaced(values), batch))
+        return _numbers(update(filled(values), batch))
 
     start, new = _numbers(statistics), after({})
     changed = [k for k in start if not np.array_equal(start[k], new[k])]
@@ -88,7 +87,7 @@ def recompute(
     if all(k in momenta and is_moving_average(k) for k in changed):
         for batch in batches[1:]:
             low = jax.tree.map(np.add, low, after(zeros, batch))
-        return replaced({k: low[k] / len(batches) / (1 - m) for k, m in momenta.items()})
+        return filled({k: low[k] / len(batches) / (1 - m) for k, m in momenta.items()})
     if (slowest := max(momenta.values(), default=0)) ** len(batches) > _NEGLIGIBLE:
         warn(
             f"recalibrate_batches={len(batches) // per_batch} keeps {slowest ** len(batches):.0%} "
@@ -99,5 +98,5 @@ def recompute(
 
 
 def _numbers(tree: PyTree) -> _Named:
-    """Copies all arrays but PRNG keys to the host, in double precision."""
-    return {k: np.asarray(x) * np.float64(1) for k, x in by_name(tree).items() if not is_key(x)}
+    """Copies all arrays to the host, in double precision."""
+    return {k: np.asarray(x) * np.float64(1) for k, x in by_name(tree).items()}

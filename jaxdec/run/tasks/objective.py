@@ -15,7 +15,7 @@ from jaxdec._arrays import key_mask
 from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.models import node_mesh
-from jaxdec.models.adapters.base import picked, replaced
+from jaxdec.models.adapters.base import by_name, picked, replaced
 from jaxdec.models.pure import Pure
 from jaxdec.run.tasks import assignments
 from jaxdec.run.tasks.assignments import Assigning
@@ -91,6 +91,12 @@ class Objective:
         """One node's `TrainState.statistics` at step 0, including any loss scale."""
         own = self.pure.statistics
         return scale_state.initial(own) if self.scales_loss else own
+
+    @property
+    def batch_statistics(self) -> set[str]:
+        """The names of the state that `recalibrate_batches` recomputes."""
+        others = self.assigned_state | self.overwritten | self.learned | self.advanced_keys
+        return by_name(self.pure.statistics).keys() - others
 
     def state_shapes(self, names: Collection[str]) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and dtypes of the named arrays of the state."""

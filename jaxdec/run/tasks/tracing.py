@@ -280,10 +280,6 @@ def _like_after_a_step(statistics: PyTree, after: PyTree) -> PyTree:
     `after` is the state after that step. Without the cast, a change of dtype would make the second
     training step compile again.
     """
-    dtypes = {path: x.dtype for path, x in jax.tree.leaves_with_path(after)}
-
-    def cast(path: Any, x: Any) -> Any:
-        dtype = dtypes.get(path, x.dtype)
-        return x if x.dtype == dtype else x.astype(dtype)
-
-    return jax.tree.map_with_path(cast, statistics)
+    old, new = by_name(statistics), by_name(after)
+    cast = {k: x.astype(new[k].dtype) for k, x in old.items() if x.dtype != new[k].dtype}
+    return replaced(statistics, cast)
