@@ -41,7 +41,7 @@ ON_A_HOST = Limit(2**10, "on one host")  # Processes, workers or devices.
 RECORD = Limit(10**8, "characters", DataError)  # Also of a line.
 SENTENCE = Limit(10**5, "characters", DataError)
 NESTING = Limit(100, "levels of nesting", DataError)
-WHOLE_FILE = Limit(2**28, "characters", DataError)  # Of a graph, a profile or a trace.
+WHOLE_FILE = Limit(2**29, "characters", DataError)  # Of a graph, an array, a profile or a trace.
 
 
 def host_memory() -> int:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdec import limits
 from jaxdec.errors import ConfigError
 from jaxdec.files import tables, text
 from jaxdec.topology.labels import are_positions
@@ -98,7 +99,7 @@ def _matlab(path: pathlib.Path) -> np.ndarray:
 def _numbers(path: pathlib.Path, square: bool) -> Array:
     above: list[str] = []
     body: list[tuple[int, str]] = []
-    for number, whole in enumerate(text.read(path).splitlines(), 1):
+    for number, whole in enumerate(text.read(path, limits.WHOLE_FILE).splitlines(), 1):
         if (line := _COMMENT.sub("", whole).strip().rstrip(";, \t")).strip('";, \t\x1a'):
             if body or _VALUE.search(line):
                 body.append((number, line))

@@ -130,12 +130,12 @@ def read_graph(path: str | os.PathLike[str], directed: bool | None = None) -> nx
     """
     import networkx as nx
 
-    head = text.head(path)
+    head = (content := text.read(path, limits.WHOLE_FILE))[: text.BLOCK]
     for name, mark in _OTHER_FORMATS.items():
         if re.search(mark, head):
             raise ValueError(f"{path} has the format of {name}; save an edge list or GraphML")
     if markup := _markup(path, head):
-        graph = _marked_up(path, markup)
+        graph = _marked_up(path, content, markup)
     else:
         konect = _KONECT.match(head)
         is_one_way = _is_marked_directed(path) if directed is None else directed
@@ -200,11 +200,10 @@ def _warn_of_similar_labels(path: str | os.PathLike[str], graph: nx.Graph) -> No
             return
 
 
-def _marked_up(path: str | os.PathLike[str], format_: str) -> nx.Graph:
+def _marked_up(path: str | os.PathLike[str], content: str, format_: str) -> nx.Graph:
     """Reads GraphML or GML."""
     import networkx as nx
 
-    content = text.read(path, limits.WHOLE_FILE)
     for element, limit in (("node", MAX_DENSE_NODES), ("edge", MAX_MESSAGES)):
         found = re.finditer(_ELEMENT[format_].format(element), content)
         if any(itertools.islice(found, limit, None)):
@@ -333,10 +332,8 @@ def _weight(cell: str, where: str) -> float:
 
 def _rows(path: str | os.PathLike[str]) -> Iterator[tuple[str, list[str]]]:
     """Yields the place and the cells of each line of an edge list that has any."""
-    kind, first, size = None, None, 0
+    kind, first = None, None
     for number, whole in enumerate(text.lines(path), 1):
-        if (size := size + len(whole)) > limits.WHOLE_FILE.most:
-            raise limits.WHOLE_FILE.error(str(path), "save a part of it")
         line, where = _COMMENT.sub("", whole.rstrip("\n")), f"{path}, line {number}"
         if not line.strip(' \t,;"\xa0\x1a'):
             continue
