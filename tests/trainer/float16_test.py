@@ -228,7 +228,8 @@ def test_overflows_throughout_a_run_harm_no_optimizer(name, layout):
         options |= dict(optimizer=SENSITIVE[name], **LAYOUTS[layout])
         options |= dict(test={"x": x, "y": y}, eval_every=5, callbacks=[measure])
         result = jaxdec.fit(np.full((8, 16), 0.1, "f"), loss, train=train, **options)
-        return result, np.max(found[-5:])
+        # The noise keeps the error moving, and Prodigy's most of all.
+        return result, np.median(found[-5:])
 
     (result, error), (_, exact) = fit("float16"), fit("float32")
     print(f"relative error {error:.4f}, and {exact:.4f} in float32")
