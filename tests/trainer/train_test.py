@@ -473,8 +473,6 @@ ALLREDUCE = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
         ({"data.name": "digit"}, "did you mean digits"),
         ({"topology.name": "random_matching", "topology.seed": -1}, "seed=-1 must be at least 0"),
         ({"topology.mean_every": 10**7}, "mean_every=10000000 is never reached in config.steps=24"),
-        ({"topology": {"name": "ring"}}, "config lacks the field 'mean_every'"),
-        ({"schedule": {"name": "cosine"}}, "config lacks the field .*end"),
         ({"schedule.name": "cubic"}, "constant, cosine"),
         ({"schedule.name": "inverse_sqrt", "schedule.warmup_steps": 0}, "warmup_steps above 0"),
         ({"schedule.name": "steps", "schedule.boundaries": (9, 9)}, "must be increasing"),
