@@ -19,6 +19,7 @@ ENDLESS = 2**40  # a source that reports at least this length repeats forever
 _AUGMENTATION = 1
 # With at least this many nodes, the seeds of this many epochs are hashed together.
 _MANY = 64
+_BLOCK = 32  # `NodeBatches.at` finds the examples of this many steps together.
 
 
 class Examples(Protocol):
@@ -435,6 +436,24 @@ class NodeBatches:
         """Returns a table's batches of consecutive steps, as [count × nodes, batch_size, ...]."""
         chosen = np.stack(self._chosen(first, count), axis=1)
         return self._source.take(chosen.reshape(-1, self._batch_size))
+
+    def at(self, steps: np.ndarray, nodes: np.ndarray) -> Batch:
+        """Returns a table's batch for each pair of a step and a position among its nodes."""
+        blocks, within = np.divmod(steps, _BLOCK)
+        chosen = np.empty((len(steps), self._batch_size), int)
+        for block in np.unique(blocks).tolist():
+            wanted = blocks == block
+            chosen[wanted] = self._block(block)[nodes[wanted], within[wanted]]
+        return self._rows_of(nodes, chosen)
+
+    @functools.cached_property
+    def _block(self) -> Callable[[int], np.ndarray]:
+        """Returns the indices [nodes, steps, batch_size] of the examples in a block of steps."""
+        return functools.lru_cache(8)(lambda block: np.array(self._chosen(block * _BLOCK, _BLOCK)))
+
+    def _rows_of(self, nodes: np.ndarray, chosen: np.ndarray) -> Batch:
+        """Returns one batch for each of `nodes`, whose examples are in that row of `chosen`."""
+        return self._source.take(chosen)
 
     def _chosen(self, first: int, count: int) -> list[np.ndarray]:
         """Returns the indices [count, batch_size] of each node's examples."""

@@ -151,8 +151,14 @@ class OwnArrays(NodeBatches):
             np.array([x.take(rows, axis=0) for x, rows in zip(column, chosen, strict=True)])
             for column in self._columns
         ]
-        by_step = [merged(x.swapaxes(0, 1)) for x in leaves]
-        batch = jax.tree.unflatten(self._structure, by_step)
+        return self._checked([merged(x.swapaxes(0, 1)) for x in leaves])
+
+    def _rows_of(self, nodes: np.ndarray, chosen: np.ndarray) -> Batch:
+        pairs = list(zip(nodes, chosen, strict=True))
+        return self._checked([np.array([x[i][rows] for i, rows in pairs]) for x in self._columns])
+
+    def _checked(self, leaves: Sequence[np.ndarray]) -> Batch:
+        batch = jax.tree.unflatten(self._structure, leaves)
         self._normalizer.check_integers(jax.tree.map(merged, batch), "train")
         return batch
 

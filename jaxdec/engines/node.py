@@ -102,7 +102,7 @@ def update_keywords(program: Program) -> list[str]:
     ]
 
 
-def make_gradient_fn(program: Program) -> GradientFn:
+def make_pure_gradient(program: Program) -> Callable[..., tuple[PyTree, PyTree, PyTree]]:
     """Returns a function that computes one node's metrics, gradient and batch statistics.
 
     Its PRNG key is derived from the node's index and the number of gradients computed so far.
@@ -111,12 +111,8 @@ def make_gradient_fn(program: Program) -> GradientFn:
     gradient = make_gradient(
         program.objective, accumulate=settings.accumulate, with_value=needs_value(program)
     )
-    options = worker_options(settings, program.placement.platform)
-    # One copy of the frozen parameters for each sharding of a worker.
-    frozen = functools.cache(lambda sharding: jax.device_put(program.model.frozen, sharding))
 
-    @functools.partial(jax.jit, compiler_options=options)
-    def compiled(
+    def of_node(
         params: PyTree,
         statistics: PyTree,
         frozen: PyTree,
@@ -136,6 +132,16 @@ def make_gradient_fn(program: Program) -> GradientFn:
         if keywords:
             grads = grads, {name: offered[name] for name in keywords}
         return replicate_outputs((metrics, grads, statistics), settings.mesh.data)
+
+    return of_node
+
+
+def make_gradient_fn(program: Program) -> GradientFn:
+    """Compiles `make_pure_gradient` for the devices of the model that it is given."""
+    options = worker_options(program.settings, program.placement.platform)
+    compiled = jax.jit(make_pure_gradient(program), compiler_options=options)
+    # One copy of the frozen parameters for each sharding of a worker.
+    frozen = functools.cache(lambda sharding: jax.device_put(program.model.frozen, sharding))
 
     def gradient_fn(worker: int, model: Model, batch: data.Batch, number: int) -> Any:
         rest = frozen(jax.tree.leaves(model.params)[0].sharding)

@@ -27,7 +27,7 @@ class SmallProgram:
 
     def __init__(self, f: Callable[..., Any], platform: str, options: Options | None):
         self._jitted = jax.jit(f, compiler_options=options)
-        self._options = options or {}
+        self._options = options
         self._is_cpu = platform == "cpu"
         self._compiled: dict[Hashable, Future[jax.stages.Compiled]] = {}
 
@@ -68,14 +68,16 @@ class SmallProgram:
         key = structure, tuple(map(jax.typeof, leaves)), placed
         if key not in self._compiled:
             traced = self._jitted.trace(*arguments)
-            options = IF_TINY["cpu"] | self._options if _is_tiny(traced) else self._options
+            options = options_for(traced, "cpu", self._options)
             self._compiled[key] = next(_threads()).submit(traced.lower().compile, options)
         return self._compiled[key]
 
 
-def _is_tiny(traced: jax.stages.Traced) -> bool:
+def options_for(traced: jax.stages.Traced, platform: str, options: Options | None) -> Options:
+    """Returns `options`, and those that keep the function on one core if it is tiny."""
     equations = traced.jaxpr.eqns
-    return bytes_written(equations) < TINY_BYTES and not has_convolution(equations)
+    is_tiny = bytes_written(equations) < TINY_BYTES and not has_convolution(equations)
+    return (IF_TINY.get(platform, {}) if is_tiny else {}) | (options or {})
 
 
 def _call(program: jax.stages.Compiled, arguments: tuple[Any, ...], x64: bool) -> Any:

@@ -42,13 +42,13 @@ class PairwiseAverage:
     seed: int = 0
     has_infinite: bool = False
 
-    def message(self, params: PyTree, exchange: int) -> PyTree:
+    def message(self, params: PyTree, exchange: int | jax.Array) -> PyTree:
         """Returns `params` encoded in the wire format, ready to be sent to a neighbour.
 
         `exchange` is an integer that identifies this averaging of two workers' models. The PRNG key
         for stochastic rounding is derived from it.
         """
-        return self._encoded(params, np.uint32(exchange % 2**32))
+        return self._encoded(params, _unsigned(exchange))
 
     @property
     def is_random(self) -> bool:
@@ -114,8 +114,8 @@ class FlatAverage(PairwiseAverage):
     On GPUs, a copy between devices or to the host costs the host time for each array.
     """
 
-    def message(self, params: PyTree, exchange: int) -> PyTree:
-        return self._joined(params, np.uint32(exchange % 2**32))
+    def message(self, params: PyTree, exchange: int | jax.Array) -> PyTree:
+        return self._joined(params, _unsigned(exchange))
 
     @functools.partial(jax.jit, static_argnums=0)
     def mean(self, params: PyTree, own: PyTree, other: PyTree) -> PyTree:
@@ -132,6 +132,10 @@ class FlatAverage(PairwiseAverage):
     def _split(self, params: PyTree, message: PyTree) -> PyTree:
         _, unpack = pack(super().message(params, 0), buckets=1)  # Only the shapes are used.
         return unpack(message)
+
+
+def _unsigned(exchange: int | jax.Array) -> Any:
+    return (exchange if isinstance(exchange, jax.Array) else np.int64(exchange)).astype(np.uint32)
 
 
 PLAIN = PairwiseAverage()  # Sends models unchanged.

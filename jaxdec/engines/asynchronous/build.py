@@ -69,12 +69,13 @@ def pairwise_average(settings: Settings, *, is_flat: bool = False) -> PairwiseAv
 
 
 def make_update_fn(
-    program: Program, *, donate: bool = False, sets_schedules: bool = True
+    program: Program, *, donate: bool = False, sets_schedules: bool = True, is_nested: bool = False
 ) -> Update:
     """Returns a jitted function that applies the run's optimizer to one worker, without gossip.
 
     With `donate`, the function reuses the memory of the gradient and the optimizer state. With
-    `sets_schedules`, the schedules in an optax transform follow `asynchronous.schedule` too.
+    `sets_schedules`, the schedules in an optax transform follow `asynchronous.schedule` too. With
+    `is_nested`, it is for use inside another jitted function, and has no compiler options.
     """
     alone = Gossip(topology.isolated(program.settings.nodes))
     shared = program.settings.schedule
@@ -85,7 +86,7 @@ def make_update_fn(
             f"asynchronous.schedule='global' does not reach a schedule in {', '.join(unknown)}, "
             "which counts each worker's own steps; use optax.scale_by_schedule, or 'local'"
         )
-    options = worker_options(program.settings, program.placement.platform)
+    options = None if is_nested else worker_options(program.settings, program.placement.platform)
 
     @functools.partial(
         donation.Jit, donate_argnums=(0, 1) if donate else (), compiler_options=options

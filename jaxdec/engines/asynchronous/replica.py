@@ -122,6 +122,43 @@ def _moved_by_mean(
     return moved(params, held, pairing.mean(held, sent, other))
 
 
+def updated(
+    update: Update,
+    shared: Collection[str],
+    model: Model,
+    grads: PyTree,
+    before: PyTree,
+    after: PyTree,
+    *counters: Any,
+) -> Model:
+    """Applies a gradient, whose forward pass changed the statistics from `before` to `after`.
+
+    Exchanges may meanwhile have changed the `shared` ones. `update` also gets the `counters`.
+    """
+    if shared:
+        changed = (picked(each, shared) for each in (after, before, model.statistics))
+        after = replaced(after, moved(*changed))
+    return Model(*update(grads, model.opt_state, model.params, *counters), after)
+
+
+def averaged(
+    pairing: PairwiseAverage,
+    shared: Collection[str],
+    model: Model,
+    own: Snapshot,
+    other: PyTree,
+    has_changed: bool,
+) -> Model:
+    """Ends an exchange. `has_changed` is whether `model` may differ from its snapshot `own`."""
+    if has_changed:
+        current = exchanged(model.params, model.statistics, shared)
+        mean = _moved_by_mean(pairing, current, own.held, own.params, other)
+    else:
+        mean = pairing.mean(own.held, own.params, other)
+    params, state = mean if shared else (mean, {})
+    return model._replace(params=params, statistics=replaced(model.statistics, state))
+
+
 class ModelCopy(NamedTuple):
     """A copy of a model, from which a failed worker restarts."""
 
@@ -170,7 +207,7 @@ class Replica:
         self._pairing = pairing
         self._passes_count = passes_count
         self._shared = shared
-        self._as_read = picked(model.statistics, shared)  # As the latest forward pass saw it.
+        self._as_read = model.statistics  # As the latest forward pass saw it.
         self.averages = 0
         self._version, self._gradients = 0, gradients
         self._exchanging = False
@@ -247,7 +284,7 @@ class Replica:
         with self._changed:
             self.events.add("read", number)
             self._is_computing = True
-            self._as_read = picked(self._model.statistics, self._shared)
+            self._as_read = self._model.statistics
             return self._model
 
     def apply(self, grads: PyTree, statistics: PyTree, number: int, step: int = 0) -> None:
@@ -263,12 +300,9 @@ class Replica:
             self._changed.wait_for(lambda: not (self._is_strict and self._exchanging))
             self.events.add("apply", number, step)
             self._prepared = None  # Frees its memory before the update needs more.
-            params, opt_state, current = self._model
-            if self._shared:  # Exchanges may have changed it since the forward pass read it.
-                now, after = (picked(each, self._shared) for each in (current, statistics))
-                statistics = replaced(statistics, moved(after, self._as_read, now))
-            count = [self._gradients] if self._passes_count else []
-            self._model = Model(*self._update(grads, opt_state, params, step, *count), statistics)
+            counters = [step, self._gradients] if self._passes_count else [step]
+            changes = grads, self._as_read, statistics
+            self._model = updated(self._update, self._shared, self._model, *changes, *counters)
             self._is_computing = False
             self._changed_params()
             self._gradients += 1
@@ -350,7 +384,10 @@ class Replica:
         """Ends an exchange with an average. Returns the averaged arrays, which may not be ready."""
         with self._changed:
             self.events.add("average", exchange)
-            self._mix(own, other)
+            has_changed = self._version != own.version
+            self._model = averaged(
+                self._pairing, self._shared, self._model, own, other, has_changed
+            )
             self.averages += 1
             self._end()
             self._changed_params()
@@ -358,16 +395,6 @@ class Replica:
 
     def _is_finite(self, params: PyTree, message: PyTree) -> bool:
         return bool(self._pairing.is_finite(params, message))
-
-    def _mix(self, own: Snapshot, other: PyTree) -> None:
-        """Applies the average of two models to the parameters. The caller holds the lock."""
-        if self._version == own.version:
-            mean = self._pairing.mean(own.held, own.params, other)
-        else:
-            mean = _moved_by_mean(self._pairing, self._exchanged, own.held, own.params, other)
-        params, state = mean if self._shared else (mean, {})
-        statistics = replaced(self._model.statistics, state)
-        self._model = self._model._replace(params=params, statistics=statistics)
 
     def abandon(self, exchange: int) -> None:
         """Ends the model exchange with ID `exchange`, and leaves this worker's model unchanged."""

@@ -235,7 +235,7 @@ class AdPsgd(Asynchronous):
         peer.asked += 1
         peer.backlog -= 1
         peer.exchanging = True
-        other = self._peers[int(peer.rng.choice(peer.asks))]
+        other = self._peers[peer.asks[peer.rng.integers(len(peer.asks))]]
         other.requests.append((peer, exchange, peer.replica.snapshot(exchange)))
         self._answer(other)
 

@@ -28,6 +28,7 @@ from jaxdec.engines.simulator.baselines import ParameterServer, allreduce_ends, 
 from jaxdec.engines.simulator.clock import GradientTimes, NicQueues, measured
 from jaxdec.engines.simulator.mailboxes import refuse
 from jaxdec.engines.simulator.statistics import gap, mixing, odds
+from jaxdec.engines.simulator.tape import Tape, suits
 from jaxdec.engines.simulator.wait_free import WaitFree
 from jaxdec.run.build import build as build_run
 from jaxdec.run.program import Program
@@ -48,15 +49,19 @@ class Method:
       replicas: the workers' models, or the parameter server's. A synchronous method has none.
       asks: the neighbours that each AD-PSGD worker can ask to average models. Only workers that
         initiate averages have such neighbours. For other training methods, `asks` is empty.
+      tape: holds the models instead of `replicas`, if the events are computed many at a time.
     """
 
     cluster: Cluster
     events: Iterable[Applied]
     replicas: Sequence[Replica] = ()
     asks: dict[int, tuple[int, ...]] = dataclasses.field(default_factory=dict)
+    tape: Tape | None = None
 
     def state(self) -> TrainState:
-        """Returns the current state of all `replicas`."""
+        """Returns the current state of all workers, or of the parameter server."""
+        if self.tape is not None:
+            return self.tape.state()
         return stacked([replica.model for replica in self.replicas], 0)
 
     def save_mixing(self, folder: storage.Path) -> None:
@@ -96,7 +101,11 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
     replicas: list[Replica] = [TimingOnlyReplica() for _ in range(n)]
     gradient: Gradient = no_gradient
     first = 0 if start is None else int(start.step)
-    if run is not None:
+    tape = None
+    if run is not None and name == "ad_psgd" and suits(run):
+        tape = Tape(run, start or run.program.initial_state())
+        replicas, gradient = list(tape.replicas), tape.gradient
+    elif run is not None:
         update, start = build.make_update_fn(run.program), start or run.program.initial_state()
         sharding = shardings.worker_shardings(jax.local_devices(), config.mesh.data)[0]
         replicas = [
@@ -118,7 +127,7 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
         asks, mode = graph.pairs(factories.make_topology(config)).asks, config.asynchronous.mode
         events = AdPsgd(cluster, replicas, gradient, total, asks, mode, config.seed)
     events.start_at(first)
-    return Method(cluster, events, replicas, asks)
+    return Method(cluster, events, replicas, asks, tape)
 
 
 def _cluster(config: ConfigDict, program: Program | None) -> Cluster:

@@ -25,12 +25,12 @@ class Throughput:
         """The total number of gradients that the workers have applied so far."""
         return int(self._counts.sum())
 
-    def add(self, applied: Applied) -> None:
-        self._counts[applied.worker] += 1
-        self.seconds = max(self.seconds, applied.seconds)
-        staleness = applied.staleness, applied.own_staleness
-        self._staleness[0] += staleness
-        self._staleness[1] = np.maximum(self._staleness[1], staleness)
+    def add(self, *gradients: Applied) -> None:
+        workers, seconds, *staleness, _ = zip(*gradients, strict=True)
+        np.add.at(self._counts, list(workers), 1)
+        self.seconds = max(self.seconds, *seconds)
+        self._staleness[0] += list(map(sum, staleness))
+        self._staleness[1] = np.maximum(self._staleness[1], list(map(max, staleness)))
 
     def steps(self, events: Iterable[Applied]) -> Iterator[list[Applied]]:
         """Adds the gradients of a simulation, and yields those of each step.
@@ -39,9 +39,9 @@ class Throughput:
         """
         step = []
         for applied in events:
-            self.add(applied)
             step.append(applied)
             if len(step) == len(self._counts):
+                self.add(*step)
                 yield step
                 step = []
 

@@ -32,8 +32,8 @@ def timed(config: ConfigDict, folder: storage.Path | None = None) -> dict[str, A
     """
     config = resolved(config)
     method, throughput = methods.make(config, None), Throughput(config.nodes)
-    for applied in method.events:
-        throughput.add(applied)
+    for _ in throughput.steps(method.events):
+        pass
     if folder is not None:
         method.save_mixing(folder)
     found = method.summary()

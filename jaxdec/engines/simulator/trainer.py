@@ -11,6 +11,7 @@ from etils import epath
 from ml_collections import ConfigDict
 
 from jaxdec import storage
+from jaxdec.config.settings import Settings
 from jaxdec.engines import spmd
 from jaxdec.engines.asynchronous import build, shared_data
 from jaxdec.engines.asynchronous.reporter import means
@@ -23,7 +24,7 @@ from jaxdec.errors import ConfigError, TrainingInterruptedError
 from jaxdec.loop.callbacks import Callback
 from jaxdec.loop.divergence import Failures
 from jaxdec.loop.lifecycle import start_run
-from jaxdec.loop.reporter import Reporter
+from jaxdec.loop.reporter import Reporter, due
 from jaxdec.loop.resuming import restore
 from jaxdec.loop.run_context import RunContext
 from jaxdec.loop.store import Store
@@ -70,23 +71,35 @@ def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callbac
 
 
 def _checked_steps(
-    method: methods.Method, throughput: Throughput, failures: Failures, first: int, log_every: int
+    method: methods.Method,
+    throughput: Throughput,
+    failures: Failures,
+    first: int,
+    settings: Settings,
 ) -> Iterator[tuple[int, list[Applied]]]:
     """Runs a simulation from step `first`. Yields each step, and the gradients since the last log.
+
+    The gradients on a tape are computed and checked when the run next logs, evaluates or saves.
 
     Raises:
       TrainingDivergedError: See `Failures`.
     """
     window: list[Applied] = []
+    unchecked: list[Applied] = []
     for step, gradients in enumerate(throughput.steps(method.events), first + 1):
-        for each in gradients:
-            when = f"virtual second {each.seconds:.6g}"
-            failures.check(each.metrics, f"worker {each.worker}", when)
+        unchecked += gradients
+        if method.tape is None or any(due(settings, step)):
+            if method.tape is not None:
+                method.tape.play()
+            for each in unchecked:
+                when = f"virtual second {each.seconds:.6g}"
+                failures.check(each.metrics, f"worker {each.worker}", when)
+            unchecked = []
         if failures.needs_state:
             failures.check_state(method.state(), step)
         window += gradients
         yield step, window
-        if step % log_every == 0:
+        if step % settings.log_every == 0:
             window = []
 
 
@@ -157,13 +170,9 @@ def _train_asynchronous(
         session.log.note(f"repeating the simulation up to step {resumed}")
     method, reporter = methods.make(config, run, origin), Reporter(session)
     session.log.amend = lambda step, metrics: {**metrics, "virtual_seconds": throughput.seconds}
-    size = build.model_bytes(
-        run.program
-    )  # As in synchronous runs, `clock.model_bytes` only sets times.
+    size = build.model_bytes(run.program)  # `clock.model_bytes` only sets times.
     earlier = _earlier_bytes(session, method.events) if resumed == first else 0
-    for step, window in _checked_steps(
-        method, throughput, reporter.failures, first, config.log_every
-    ):
+    for step, window in _checked_steps(method, throughput, reporter.failures, first, run.settings):
         sent = _bytes(method, throughput, size) / throughput.gradients
         total = method.events.sent / n if isinstance(method.events, WaitFree) else sent * step
         stops = session.terminated.is_set()

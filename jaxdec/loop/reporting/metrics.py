@@ -145,8 +145,10 @@ def failed_nodes(entry: Mapping[str, Sequence[float]]) -> list[int]:
 
 def not_finite(metrics: Mapping[str, Any]) -> str | None:
     """Returns "loss" or "gradient norm" if that is not finite in one node's step."""
-    failed = (what for what in MUST_BE_FINITE if not math.isfinite(metrics.get(what, 0)))
-    return next((what.replace("_", " ") for what in failed), None)
+    for what in MUST_BE_FINITE:
+        if not math.isfinite(metrics.get(what, 0)):
+            return what.replace("_", " ")
+    return None
 
 
 def means_by_worker(
@@ -165,7 +167,7 @@ def means_by_worker(
     {'train/loss': 3.0, 'train/loss_nodes': [1.5, None, 6.0]}
     """
     found: dict[str, Any] = {}
-    of = np.array(workers)
+    is_active = np.bincount(workers, minlength=count) > 0
     batch_weights = np.array([float(each.get(WEIGHT, 1)) for each in metrics])
     counts = np.array([not_finite(each) is None for each in metrics])
     if not counts.all():
@@ -175,12 +177,10 @@ def means_by_worker(
         values = np.array([float(each[name]) for each in metrics])
         weights = counts if name == "gradient_norm" else batch_weights
         found[f"train/{name}"] = float(weighted_mean(values, weights))
-        found[f"train/{name}_nodes"] = [
-            float(weighted_mean(values[of == worker], weights[of == worker]))
-            if worker in of
-            else None
-            for worker in range(count)
-        ]
+        sums = np.bincount(workers, weights * np.where(weights == 0, 0, values), count)
+        with np.errstate(invalid="ignore"):
+            means = sums / np.bincount(workers, weights, count)
+        found[f"train/{name}_nodes"] = np.where(is_active, means, np.array(None)).tolist()
     return found
 
 

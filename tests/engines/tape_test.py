@@ -1,0 +1,59 @@
+"""Compares AD-PSGD in one compiled loop with the replicas that real workers use."""
+
+import flax.linen as nn
+import jax
+import numpy as np
+import optax
+import pytest
+
+import jaxdec
+from jaxdec.engines.simulator import tape
+
+X = np.random.default_rng(0).normal(size=(100, 3)).astype(np.float32)
+# An exchange takes about as long as a gradient, so that they often overlap.
+CLOCK = {"seconds": 1.0, "spread": 0.3, "latency": 0.8}
+CASES = {
+    "delta": {"asynchronous": {"slow_factor": 4.0, "schedule": "global"}},
+    "strict": {"asynchronous": {"mode": "strict"}, "topology": "complete_bipartite"},
+    "own data": {"train": jaxdec.each_node(lambda node: X[node * 10 : node * 11 + 17])},
+    "bfloat16": {"wire_dtype": "bfloat16", "steps": 3},  # Rounding soon amplifies differences.
+    "int8": {"wire_dtype": "int8", "steps": 3},
+}
+
+
+class Net(nn.Module):
+    @nn.compact
+    def __call__(self, x, train=False):
+        x = nn.BatchNorm(not train, momentum=0.5)(nn.Dense(4, use_bias=False)(x))
+        return nn.Dense(1)(nn.Dropout(0.2)(nn.tanh(x), not train))[:, 0]
+
+
+def loss(model, x, train, step):
+    return ((model(x, train) - x[:, 0] - 0.01 * step) ** 2).mean()
+
+
+def fit(**fields):
+    usual = dict(train=X, test=X, optimizer=optax.sgd(optax.linear_schedule(0.05, 0, 50), 0.5))
+    usual |= dict(engine="async", clock=CLOCK, topology="ring", nodes=4, batch_size=16, steps=37)
+    return jaxdec.fit(Net(), loss, log_every=25, eval_every=25, verbose=False, **usual | fields)
+
+
+@pytest.mark.slow
+@pytest.mark.gpu("delta", "bfloat16")
+@pytest.mark.weekly("strict", "bfloat16")
+@pytest.mark.parametrize("case", CASES)
+def test_a_tape_computes_what_replicas_do(case, monkeypatch):
+    calls, play = [], tape.Tape.play
+    monkeypatch.setattr(tape.Tape, "play", lambda self: calls.append(None) or play(self))
+    expected = fit(**CASES[case], disable_passes="step_loop")
+    assert not calls
+    found = fit(**CASES[case])
+    assert calls
+    for name, curve in expected.history.items():
+        assert found.history[name].keys() == curve.keys()
+        np.testing.assert_allclose([*found.history[name].values()], [*curve.values()], 1e-4)
+    for node in range(4):
+        np.testing.assert_allclose(found.node(node)(X), expected.node(node)(X), atol=1e-5)
+    states = (jax.tree.leaves(each.optimizer_state(0)) for each in (found, expected))
+    for ours, theirs in zip(*states, strict=True):
+        np.testing.assert_allclose(ours, theirs, atol=1e-5)
