@@ -5,6 +5,7 @@ This rules out deadlock.
 """
 
 import dataclasses
+import functools
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
@@ -85,6 +86,7 @@ def _join(graph: "networkx.Graph", active: list[int], passive: list[int]) -> Non
             graph.add_edge(min(part), passive[0])
 
 
+@functools.lru_cache(maxsize=4)  # A run asks several times.
 def pairs(topology: Topology) -> Pairs:
     """Splits a topology's nodes into two sides for asynchronous pairwise averaging.
 

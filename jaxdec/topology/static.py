@@ -10,6 +10,7 @@ import numpy as np
 from jaxdec.errors import warn
 from jaxdec.topology import labels
 from jaxdec.topology.core import (
+    Exchange,
     Topology,
     by_columns,
     check_dense,
@@ -341,9 +342,17 @@ def complete_bipartite(n: int) -> Topology:
     """
     at_least("complete_bipartite", n, 2)
     check_dense("complete_bipartite", n)
-    even = np.arange(n) % 2 == 0
-    rounds = rounds_from_matrices([metropolis(np.not_equal.outer(even, even))])
-    return Topology(f"complete_bipartite({n})", n, rounds)
+    # In each exchange, the even and the odd nodes each receive from a fixed number of places ahead.
+    # An odd number of nodes is padded with one that sends nothing.
+    size, nodes = n + n % 2, np.arange(n)
+    check_sparse(np.not_equal.outer(nodes % 2, nodes % 2))
+    of_even = [*range(3, n - n % 2, 2), 1, *[n] * (n % 2)]
+    exchanges = []
+    for hops in zip(of_even, range(1, size, 2), strict=True):
+        source = (nodes + np.array(hops)[nodes % 2]) % size
+        source = np.where(source == n, nodes, source)
+        exchanges.append(Exchange(tuple(source.tolist()), 1 / (1 + size // 2)))
+    return Topology(f"complete_bipartite({n})", n, (tuple(exchanges),))
 
 
 def odd_hops(n: int) -> Topology:

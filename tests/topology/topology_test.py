@@ -5,6 +5,7 @@ import numpy as np
 import pytest
 
 from jaxdec import topology as topologies
+from jaxdec.topology import core
 from tests.references import algorithms as reference
 
 CASES = [
@@ -262,3 +263,11 @@ def test_topologies_are_immutable_and_hashable():
 def test_bad_input_is_rejected(make, message):
     with pytest.raises(ValueError, match=message):
         make()
+
+
+@pytest.mark.parametrize("n", [2, 3, 8, 11])
+def test_complete_bipartite_has_the_exchanges_of_its_matrix(n):
+    """Saved references of gossip in 2 or 4 bits depend on the order of the exchanges."""
+    even = np.arange(n) % 2 == 0
+    matrix = core.metropolis(np.not_equal.outer(even, even))
+    assert topologies.complete_bipartite(n).rounds == core.rounds_from_matrices([matrix])
