@@ -39,7 +39,7 @@ def fit(**fields):
 
 
 @pytest.mark.slow
-@pytest.mark.gpu("delta", "bfloat16")
+@pytest.mark.gpu("delta")
 @pytest.mark.weekly("strict", "bfloat16")
 @pytest.mark.parametrize("case", CASES)
 def test_a_tape_computes_what_replicas_do(case, monkeypatch):
@@ -57,3 +57,13 @@ def test_a_tape_computes_what_replicas_do(case, monkeypatch):
     states = (jax.tree.leaves(each.optimizer_state(0)) for each in (found, expected))
     for ours, theirs in zip(*states, strict=True):
         np.testing.assert_allclose(ours, theirs, atol=1e-5)
+
+
+def test_convolutions_stay_off_the_tape_on_a_cpu(monkeypatch):
+    def convolving(w, x):
+        return jax.numpy.convolve(x[0], w).sum()
+
+    monkeypatch.delattr(tape.Tape, "play")
+    fields = dict(train=X, engine="async", clock=CLOCK, topology="chain", nodes=2, steps=1)
+    result = jaxdec.fit(np.ones(2, "f"), convolving, batch_size=2, verbose=False, **fields)
+    assert result.summary["steps"] == 1

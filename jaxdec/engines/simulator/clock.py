@@ -106,7 +106,7 @@ class GradientTimes:
         """Returns the duration of a worker's next gradient computation in seconds."""
         rng, (probability, pause) = self._rngs[worker], self._pause
         if isinstance(self._compute, Compute):
-            seconds = self._compute.seconds(rng.standard_normal(1)).item()
+            seconds = float(self._compute.seconds(np.array(rng.standard_normal())))
         else:
             seconds = float(self._compute[self._offsets[worker] % len(self._compute)])
             self._offsets[worker] += 1

@@ -15,6 +15,7 @@ from jaxdec.config.settings import AlgorithmSettings
 from jaxdec.engines.asynchronous import build, shardings, shared_data
 from jaxdec.engines.asynchronous.replica import Replica
 from jaxdec.engines.node import Model, make_gradient_fn, stacked
+from jaxdec.engines.simulator import tape
 from jaxdec.engines.simulator.ad_psgd import (
     AdPsgd,
     Applied,
@@ -28,7 +29,7 @@ from jaxdec.engines.simulator.baselines import ParameterServer, allreduce_ends, 
 from jaxdec.engines.simulator.clock import GradientTimes, NicQueues, measured
 from jaxdec.engines.simulator.mailboxes import refuse
 from jaxdec.engines.simulator.statistics import gap, mixing, odds
-from jaxdec.engines.simulator.tape import Tape, suits
+from jaxdec.engines.simulator.tape import Tape
 from jaxdec.engines.simulator.wait_free import WaitFree
 from jaxdec.run.build import build as build_run
 from jaxdec.run.program import Program
@@ -101,17 +102,14 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
     replicas: list[Replica] = [TimingOnlyReplica() for _ in range(n)]
     gradient: Gradient = no_gradient
     first = 0 if start is None else int(start.step)
-    tape = None
-    if run is not None and name == "ad_psgd" and suits(run):
-        tape = Tape(run, start or run.program.initial_state())
-        replicas, gradient = list(tape.replicas), tape.gradient
-    elif run is not None:
-        update, start = build.make_update_fn(run.program), start or run.program.initial_state()
-        sharding = shardings.worker_shardings(jax.local_devices(), config.mesh.data)[0]
-        replicas = [
-            build.replica(run.settings, update, start, i, first, sharding) for i in range(n)
-        ]
-        gradient = _gradient(run, first)
+    taped = None
+    if run is not None:
+        start = start or run.program.initial_state()
+        taped = tape.make(run, start) if name == "ad_psgd" else None
+        if taped is None:
+            replicas, gradient = _workers(run, start, first)
+        else:
+            replicas, gradient = list(taped.replicas), taped.gradient
     if name == "parameter_server":
         del replicas[1:]
 
@@ -127,7 +125,7 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
         asks, mode = graph.pairs(factories.make_topology(config)).asks, config.asynchronous.mode
         events = AdPsgd(cluster, replicas, gradient, total, asks, mode, config.seed)
     events.start_at(first)
-    return Method(cluster, events, replicas, asks, tape)
+    return Method(cluster, events, replicas, asks, taped)
 
 
 def _cluster(config: ConfigDict, program: Program | None) -> Cluster:
@@ -157,16 +155,19 @@ def _cluster(config: ConfigDict, program: Program | None) -> Cluster:
     return Cluster(n, times, nics, size)
 
 
-def _gradient(run: Run, first: int) -> Gradient:
-    """Returns a function that computes a worker's gradient on its next batch."""
-    gradient_fn = make_gradient_fn(run.program)
+def _workers(run: Run, start: TrainState, first: int) -> tuple[list[Replica], Gradient]:
+    """Returns the replicas, and a function that computes a worker's gradient on its next batch."""
+    update, gradient_fn = build.make_update_fn(run.program), make_gradient_fn(run.program)
+    sharding = shardings.worker_shardings(jax.local_devices(), run.config.mesh.data)[0]
+    workers = range(run.config.nodes)
+    replicas = [build.replica(run.settings, update, start, i, first, sharding) for i in workers]
     rotates = shared_data.rotates(run.data)
-    batches = [build.batches(run.data, i, first, rotates=rotates) for i in range(run.config.nodes)]
+    batches = [build.batches(run.data, i, first, rotates=rotates) for i in workers]
 
     def gradient(worker: int, model: Model, number: int) -> tuple[PyTree, PyTree, PyTree]:
         return gradient_fn(worker, model, next(batches[worker]), number)
 
-    return gradient
+    return replicas, gradient
 
 
 def _steps(config: ConfigDict, cluster: Cluster) -> Iterator[Applied]:

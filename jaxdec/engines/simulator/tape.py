@@ -25,17 +25,23 @@ from jaxdec.run.program import Program, weight_bytes
 from jaxdec.run.run import Run
 from jaxdec.workdir.state import TrainState
 from jaxdec.xla import donation, small_programs
+from jaxdec.xla.jaxprs import has_convolution
 
 MAX_BYTES = 2**28  # The weights of all workers, of which a tape holds `_ROWS` copies.
 _ROWS = 3  # A worker has its current model, the one that it has read, and the one that it has sent.
 _STEPS = 10  # A call takes at most this many steps, so that Ctrl-C acts promptly.
 
 
-def suits(run: Run) -> bool:
-    """Returns whether a run's models fit on a tape, and its training data are arrays."""
-    settings = run.settings
-    fits = weight_bytes(run.program.model, settings.nodes) <= MAX_BYTES and settings.mesh.data == 1
-    return fits and run.data.reads_table and "step_loop" not in settings.disable_passes
+def make(run: Run, start: TrainState) -> "Tape | None":
+    """Returns a tape if the models fit on it, the data are arrays, and a loop is faster."""
+    settings, program = run.settings, run.program
+    fits = weight_bytes(program.model, settings.nodes) <= MAX_BYTES and settings.mesh.data == 1
+    if not (fits and run.data.reads_table) or "step_loop" in settings.disable_passes:
+        return None
+    play, equations = _player(program, start)
+    if program.placement.platform == "cpu" and has_convolution(equations):
+        return None  # They can take ten times as long inside a loop.
+    return Tape(run, start, play)
 
 
 class Tape:
@@ -44,19 +50,20 @@ class Tape:
     Args:
       run: What the workers train.
       start: Their initial state, which stays intact.
+      play: The function from `_player`.
 
     Attributes:
       replicas: The stand-ins for the workers' models, which the simulation reads and changes.
     """
 
-    def __init__(self, run: Run, start: TrainState):
+    def __init__(self, run: Run, start: TrainState, play: Callable[..., Any]):
         program, n = run.program, run.settings.nodes
         self.replicas = [_Rows(self, worker) for worker in range(n)]
         self._source = run.data.node_batches(None, run.settings.steps * n)
         self._rotates = shared_data.rotates(run.data)
         self._frozen = jax.device_put(program.model.frozen)
         self._state = _with_rows(start, np.arange(_ROWS * n) // _ROWS)
-        self._play = _player(program, start)
+        self._play = play
         fitting = CALL_BYTES // max(1, tree_bytes(program.batches[0]))
         self._capacity = max(2, min(fitting, _STEPS * n))
         self._updates: list[tuple[int, ...]] = []
@@ -135,8 +142,10 @@ class _Rows(TimingOnlyReplica):
         return old, self.current
 
 
-def _player(program: Program, start: TrainState) -> Callable[..., Any]:
+def _player(program: Program, start: TrainState) -> tuple[Callable[..., Any], list[Any]]:
     """Returns a jitted function that computes the events of a tape as a `Replica` would.
+
+    The second result is the equations of one update.
 
     An update is (worker, number of its gradient, step, row that was read, old row, new row, number
     of earlier averages). An average is (exchange, row that was sent, row that was received, old
@@ -155,7 +164,8 @@ def _player(program: Program, start: TrainState) -> Callable[..., Any]:
 
     def average(events: jax.Array, i: jax.Array, rows: Any) -> Any:
         exchange, own, other, old, new = events[i]
-        held, theirs = (replica.exchanged(*_take(rows, row), shared) for row in (own, other))
+        every = replica.exchanged(rows[0], rows[1], shared)
+        held, theirs = _take(every, own), _take(every, other)
         sent, received = (pairing.message(each, exchange) for each in (held, theirs))
         params, statistics = _take(rows, old)
         model, snapshot = Model(params, (), statistics), Snapshot(sent, 0, held)
@@ -191,7 +201,7 @@ def _player(program: Program, start: TrainState) -> Callable[..., Any]:
     traced = applied.trace((one.params, one.statistics), one, *inputs)
     platform = program.placement.platform
     options = small_programs.options_for(traced, platform, worker_options(settings, platform))
-    return donation.Jit(play, donate_argnums=0, compiler_options=options)
+    return donation.Jit(play, donate_argnums=0, compiler_options=options), traced.jaxpr.eqns
 
 
 @jax.jit
