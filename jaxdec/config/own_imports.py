@@ -1,6 +1,7 @@
 """Lets a config file import the modules beside it. This module does not import JAX."""
 
 import ast
+import functools
 import importlib.util
 import os
 import pathlib
@@ -93,6 +94,7 @@ def _imported(source: str, folder: str) -> set[str]:
     return names
 
 
+@functools.lru_cache(256)
 def _import_statements(source: str | bytes) -> set[str]:
     try:
         nodes = list(ast.walk(ast.parse(source)))

@@ -2,6 +2,7 @@
 
 import ast
 import dataclasses
+import functools
 import hashlib
 import importlib.util
 import pathlib
@@ -230,13 +231,17 @@ def label(fields: dict[str, Any]) -> str | None:
     """
     if fields["source"] is None:
         return fields["file"]
-    tree = ast.parse(fields["source"])
+    return f"{pathlib.Path(fields['file'] or _UNNAMED).name} ({_digest(fields['source'])})"
+
+
+@functools.lru_cache(256)
+def _digest(source: str) -> str:
+    tree = ast.parse(source)
     others = ("get_config", "sweep")
     tree.body = [each for each in tree.body if getattr(each, "name", None) not in others]
     if ast.get_docstring(tree) is not None:
         del tree.body[0]
-    digest = hashlib.sha256(ast.unparse(tree).encode()).hexdigest()[:8]
-    return f"{pathlib.Path(fields['file'] or _UNNAMED).name} ({digest})"
+    return hashlib.sha256(ast.unparse(tree).encode()).hexdigest()[:8]
 
 
 def read(path: str) -> str:

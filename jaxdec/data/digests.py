@@ -43,8 +43,10 @@ def digest(x: np.ndarray) -> Digest:
         real = chunk.real + np.pi * chunk.imag if np.iscomplexobj(chunk) else chunk
         values = np.nan_to_num(real.astype(float), copy=False, nan=0.3, posinf=0.7, neginf=-0.7)
         values = np.arcsinh(values)  # so that a few huge entries do not hide the others
-        squares += values @ values
-        projections += rng.uniform(0.5, 1.5, 2) * (directions[:, : len(values)] @ values)
+        # A matrix product would wake the threads of BLAS, which then spin.
+        squares += np.einsum("i,i", values, values)
+        weights = rng.uniform(0.5, 1.5, 2)
+        projections += weights * np.einsum("ki,i", directions[:, : len(values)], values)
     return [float(np.sqrt(squares)), *projections.tolist()]
 
 
@@ -60,7 +62,7 @@ def same_digest(before: Digest, now: Digest) -> bool:
     return np.allclose(before, now, rtol=0, atol=_ROUNDING * before[0])
 
 
-def describe(source: Any) -> Description:
+def describe(source: Any, memo: dict[Any, Any] | None = None) -> Description:
     """Summarizes a data source, so that a resumed run can detect changes to the data.
 
     The summary holds the source's length and the shapes of an example. Unless it consists of
@@ -68,6 +70,7 @@ def describe(source: Any) -> Description:
 
     Args:
       source: a dataset split with random access, a `Stream` of batches, a list of batches, or None.
+      memo: keeps the digests of arrays, for later calls with equal ones.
     """
     if not source:
         return {"length": 0, "shapes": {}, "digests": {}}
@@ -80,7 +83,7 @@ def describe(source: Any) -> Description:
     return {
         "length": length,
         "shapes": _shapes(sample(source, 1)),
-        "digests": _digests(source),
+        "digests": _digests(source, memo),
     }
 
 
@@ -141,7 +144,7 @@ def changes(name: str, before: Description, now: Description, source: Any) -> li
     ]
 
 
-def _digests(source: Any) -> dict[str, Digest]:
+def _digests(source: Any, memo: dict[Any, Any] | None) -> dict[str, Digest]:
     """Returns a digest of each column whose values can be compared between runs.
 
     A source that is not in memory may augment its examples at random. Some of them are therefore
@@ -150,7 +153,7 @@ def _digests(source: Any) -> dict[str, Digest]:
     if isinstance(source, streams.Stream | list):
         return {}
     if isinstance(source, indexed.Arrays):
-        return _of_columns(source.tree)
+        return {name: _remembered(x, memo) for name, x in columns(source.tree).items()}
     size = sum(x.nbytes for x in jax.tree.leaves(sample(source, 1)))
     if isinstance(source, indexed.Indexed) and type(source.source) is list:
         stride = 1 + size * len(source) // indexed.SCANNED_BYTES
@@ -158,6 +161,16 @@ def _digests(source: Any) -> dict[str, Digest]:
     rows = int(np.clip(_ROWS_BYTES // max(size, 1), _FEWEST_ROWS, _ROWS))
     first, second = (_of_spaced_examples(source, rows) for _ in range(2))
     return {name: x for name, x in first.items() if x == second[name]}
+
+
+def _remembered(x: np.ndarray, memo: dict[Any, Any] | None) -> Digest:
+    """Like `digest`. Hashing an array is ten times faster than projecting it."""
+    if memo is None:
+        return digest(x)
+    key = x.shape, x.dtype, hashlib.sha256(indexed.sampled(x).tobytes()).digest()
+    if key not in memo:
+        memo[key] = digest(x)
+    return memo[key]
 
 
 def _of_spaced_examples(source: Any, count: int) -> dict[str, Digest]:

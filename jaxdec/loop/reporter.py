@@ -239,9 +239,7 @@ class Reporter:
         try:
             self.is_stopped = callbacks(
                 step,
-                lambda: self._evaluation.mean_model(
-                    *state.evaluated, self._run.program.node_weights(state)
-                ),
+                lambda: self.mean_model(state),
                 any_process,
                 RunningNodes(self._run.program, state),
             )
@@ -250,6 +248,10 @@ class Reporter:
                 save() if save else self.save(step, state, self.window.entries())
         if self.is_stopped:
             self.session.log.note(f"a callback stopped the run at step {step}")
+
+    def mean_model(self, state: TrainState) -> tuple[Any, Any]:
+        """Returns the parameters and batch statistics of the mean model."""
+        return self._evaluation.mean_model(*state.evaluated, self._run.program.node_weights(state))
 
     def prepare_evaluation(self, state: TrainState) -> None:
         """Starts to compile the evaluation of a small model, without waiting for that."""

@@ -31,6 +31,7 @@ class Run:
       rebuild: Builds the same task and optimizer for another config.
       like: A run with the same code and another seed, whose traced functions this one uses.
       draws_plots: Whether the finished run saves plots in its workdir.
+      shared: A memo that runs with the same model and loss fill in for each other, or None.
     """
 
     config: ConfigDict
@@ -40,6 +41,7 @@ class Run:
     rebuild: Callable[..., "Run"]
     like: "Run | None" = dataclasses.field(default=None, repr=False)
     draws_plots: bool = True
+    shared: dict[Any, Any] | None = dataclasses.field(default=None, repr=False)
 
     @property
     def settings(self) -> Settings:

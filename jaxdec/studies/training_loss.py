@@ -25,7 +25,6 @@ from jaxdec.workdir import workdir
 
 FILE = "training_loss.json"
 EXAMPLES, MAX_STEPS = 2048, 64  # The sample consists of the batches of the first steps.
-Scorer = Callable[..., tuple[jax.Array, jax.Array]]
 
 
 def read(folder: storage.Path | None) -> dict[str, float]:
@@ -33,7 +32,7 @@ def read(folder: storage.Path | None) -> dict[str, float]:
     return {} if folder is None else workdir.read_or_empty(folder / FILE)
 
 
-def scorer(program: Program) -> Scorer:
+def _scorer(program: Program) -> Callable[..., tuple[jax.Array, jax.Array]]:
     """Returns a jitted function for the loss and the weight of each microbatch of some nodes."""
     objective, parts = program.objective, program.settings.accumulate
 
@@ -51,9 +50,10 @@ def scorer(program: Program) -> Scorer:
     return jax.jit(score)
 
 
-def compute(run: Run, mean: PyTree, score: Scorer, folder: storage.Path | None) -> dict[str, float]:
+def compute(run: Run, mean: PyTree, folder: storage.Path | None) -> dict[str, float]:
     """Like `read`, given the mean model's parameters and statistics. All processes must call it."""
-    settings = run.settings
+    settings, memo = run.settings, {} if run.shared is None else run.shared
+    score = memo.setdefault((TRAINING_LOSS, settings.accumulate), _scorer(run.program))
     steps = min(math.ceil(EXAMPLES / settings.batch_size), MAX_STEPS, settings.steps)
     batches = sources.drawn(run.data.node_batches(run.data.own_nodes, steps))
     shared = jax.device_put((mean, run.program.model.frozen, np.int32(settings.steps)))

@@ -4,7 +4,6 @@ import collections
 import contextlib
 import dataclasses
 import functools
-import itertools
 import math
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -14,6 +13,7 @@ from rich.console import Console
 
 from jaxdec import engines, storage
 from jaxdec._arrays import tree_bytes
+from jaxdec._typing import PyTree
 from jaxdec.config import random_graphs
 from jaxdec.console import ProgressBar, silenced
 from jaxdec.errors import CheckpointError, TrainingDivergedError
@@ -29,7 +29,6 @@ from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.studies import training_loss
 from jaxdec.studies.outcome import Outcome
-from jaxdec.studies.training_loss import Scorer
 from jaxdec.trainer import trainer
 from jaxdec.trainer.experiment import Experiment
 
@@ -70,30 +69,30 @@ class Trial:
         self.when_built()
         return dataclasses.replace(run, draws_plots=False)
 
-    def end(
-        self, run: Run, ending: Store | TrainingDivergedError, scorer: Scorer | None = None
-    ) -> None:
-        """Takes the outcome from the store of the finished run, or from its error."""
+    def end(self, run: Run, ending: Store | TrainingDivergedError, mean: PyTree = None) -> None:
+        """Takes the outcome from the store of the finished run, or from its error.
+
+        `mean` is the final mean model, if it need not be read from the store.
+        """
         self.metrics = tuple(run.program.objective.metrics)
         if isinstance(ending, TrainingDivergedError):
             self.outcome = Outcome(run.config, {}, {}, diverged=str(ending))
             return
         self.result = ending.result() if self.keeps_result else None
-        summary = with_nan(ending.summary) | self._training_loss(ending, scorer)
+        summary = with_nan(ending.summary) | self._training_loss(ending, mean)
         self.outcome = Outcome(run.config, history_of(ending.records), summary)
 
-    def _training_loss(self, store: Store, scorer: Scorer | None) -> dict[str, float]:
+    def _training_loss(self, store: Store, mean: PyTree) -> dict[str, float]:
         run = store.run
         if not self.is_scored or run.program.model_shards > 1:
             return {}
         known = run.processes.on_first(lambda: training_loss.read(self.folder), CheckpointError)
         if known:
             return known
-        mean = (self.result or store.result())._mean
+        mean = mean or (self.result or store.result())._mean
         if run.data.streams():  # Training has used up their first batches.
             run = dataclasses.replace(run, data=self.experiment().build(run.processes).data)
-        scorer = scorer or training_loss.scorer(run.program)
-        return training_loss.compute(run, mean, scorer, self.folder)
+        return training_loss.compute(run, mean, self.folder)
 
 
 class Family:
@@ -146,8 +145,10 @@ class Family:
         return None if self._at_rate else trial.rate
 
     def code_of(self, program: Program) -> Hashable:
-        """Returns a value that is equal for runs that can share a compiled step."""
-        return batched.code_of(program) if self._shares and self.code_may_differ else None
+        """Returns a value that is equal for runs that can share a compiled model and loss."""
+        if not self._shares:
+            return object()
+        return batched.code_of(program) if self.code_may_differ else self
 
     def programs(self, run: Run) -> batched.Programs | None:
         """Returns jitted functions for the runs with the code of `run`, if they can share any."""
@@ -272,8 +273,8 @@ class _Device:
 
     def __init__(self, device: jax.Device | None):
         self._device = device
-        self._programs: dict[Hashable, batched.Programs | None] = {}
-        self._scorers: dict[batched.Programs, Scorer] = {}
+        self._programs: dict[tuple[Family, float | None, Hashable], batched.Programs | None] = {}
+        self._memos: dict[Hashable, dict[Any, Any]] = {}
         # Frozen arrays and their copies, by id. Holding an array keeps its id from being reused.
         self._copies: dict[int, tuple[jax.Array, jax.Array]] = {}
 
@@ -298,23 +299,25 @@ class _Device:
         has_frozen = jax.tree.leaves(run.program.model.frozen)
         return run.with_frozen(jax.tree.map(move, run.program.model.frozen)) if has_frozen else run
 
-    def programs(self, batch: _Batch, context: RunContext, rate: float) -> batched.Programs | None:
+    def sharing(self, code: Hashable, run: Run) -> Run:
+        """Returns the run with the memo of the runs that have the same `Family.code_of`."""
+        return dataclasses.replace(run, shared=self._memos.setdefault(code, {}))
+
+    def programs(
+        self, batch: _Batch, code: Hashable, context: RunContext, rate: float
+    ) -> batched.Programs | None:
         """Returns the `Programs` of a run. They are new unless an earlier run has the same code."""
-        key = batch.family, batch.rate, batch.family.code_of(context.run.program)
+        key = batch.family, batch.rate, code
         if key not in self._programs:
             self._programs[key] = programs = batch.family.programs(context.run)
             if programs is not None:
                 programs.prepare(context.state, rate)
         return self._programs[key]
 
-    def scorer(self, programs: batched.Programs, program: Program) -> Scorer:
-        """Returns the function for the training loss, which runs with the same code share."""
-        return self._scorers.setdefault(programs, training_loss.scorer(program))
-
     def keep_only(self, used: Collection[batched.Programs | None]) -> None:
         """Frees the other programs."""
-        self._programs = {key: x for key, x in self._programs.items() if x in used}
-        self._scorers = {key: x for key, x in self._scorers.items() if key in used}
+        self._programs = {key: x for key, x in self._programs.items() if x and x in used}
+        self._memos = {code: self._memos[code] for *_, code in self._programs}
 
 
 def _reporter(context: RunContext, programs: batched.Programs | None) -> Reporter:
@@ -330,7 +333,7 @@ def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -
     """Trains one batch of runs on each device."""
     end = bar.completed + sum(len(batch.trials) * batch.family.steps for _, batch in placed)
     stores: dict[Trial, Store] = {}
-    contexts, scorers = {}, {}
+    contexts, means = {}, {}
     groups: dict[lockstep.Lockstep, list[Trial]] = {}
     with contextlib.ExitStack() as stack:
         for device, batch in placed:
@@ -344,16 +347,15 @@ def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -
                     run = device.moved(trial.build(JAX_PROCESSES, experiment, like))
                     if not batch.family.code_may_differ:
                         first_with.setdefault(trial.rate, run)
-                    stores[trial] = Store(run, trial.folder)
+                    code = batch.family.code_of(run.program)
+                    stores[trial] = Store(device.sharing(code, run), trial.folder)
                     starting = lifecycle.start_run(stores[trial], experiment.callbacks)
                     if context := stack.enter_context(starting):
                         contexts[trial] = context
                         # A kill can leave runs at different steps.
                         start = int(context.state.step)
-                        programs = device.programs(batch, context, trial.rate or 0.0)
+                        programs = device.programs(batch, code, context, trial.rate or 0.0)
                         alike[programs, start].append(trial)
-                        if programs is not None:
-                            scorers[trial] = device.scorer(programs, run.program)
                         bar.advance(start)
                 device.keep_only([programs for programs, _ in alike])
                 for (programs, _), trials in alike.items():
@@ -363,13 +365,16 @@ def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -
                     stepper = batched.BatchedRuns(members, rates, programs)
                     groups[lockstep.Lockstep(reporters, stepper, scope)] = trials
         lockstep.train(list(groups), bar.advance)
-        endings = itertools.chain.from_iterable(group.endings() for group in groups)
-        for trial, ending in zip(itertools.chain(*groups.values()), endings, strict=True):
-            if isinstance(ending, TrainingDivergedError):
-                trial.end(stores[trial].run, ending)
-            else:
+        for group, trials in groups.items():
+            for i, (trial, ending) in enumerate(zip(trials, group.endings(), strict=True)):
+                if isinstance(ending, TrainingDivergedError):
+                    trial.end(stores[trial].run, ending)
+                    continue
                 stores[trial].measured = ending
+                if trial.is_scored and i in group.active:  # Otherwise it has stopped early.
+                    with group.scope():
+                        means[trial] = group.active[i].mean_model(group.stepper.state(i))
         bar.advance(end - bar.completed)
     for trial, store in stores.items():
         if store.summary:
-            trial.end(store.run, store, scorers.get(trial))
+            trial.end(store.run, store, means.get(trial))

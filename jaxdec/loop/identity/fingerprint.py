@@ -13,7 +13,6 @@ import numpy as np
 from jaxdec import storage
 from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
-from jaxdec.config.settings import Settings
 from jaxdec.data import digests, sources
 from jaxdec.errors import CheckpointError, ConfigError, first_few, warn
 from jaxdec.loop.identity import consistency, probes
@@ -32,6 +31,7 @@ Fingerprint = dict[str, Any]
 
 _SHOWN = 3  # changes that an error lists
 _SAMPLED_EXAMPLES, _SAMPLED_WEIGHTS = 16, 256
+_version = functools.cache(importlib.metadata.version)
 
 
 class _Disks(Protocol):
@@ -66,7 +66,7 @@ def check(run: Run, folder: storage.Path, store: _Disks, *, finished: bool) -> N
         return
     local = run.data.named_sources()
     has_many_disks = processes.any(store.is_owner and not processes.is_first)
-    own = _describe_data(run.settings, folder, local, before, has_many_disks)
+    own = _describe_data(run, local, before, has_many_disks)
     reports = processes.gather(json.dumps(own))
     own_tests = _describe_own_tests(run)
     # No single process has the initial weights of a sharded model.
@@ -226,11 +226,7 @@ def _refuse(folder: storage.Path, changes: list[str]) -> None:
 
 
 def _describe_data(
-    settings: Settings,
-    folder: storage.Path,
-    local: dict[str, Any],
-    before: Fingerprint | None,
-    may_move: bool,
+    run: Run, local: dict[str, Any], before: Fingerprint | None, may_move: bool
 ) -> tuple[dict[str, Any], list[str]]:
     """Summarizes the datasets in `local`, and lists how they have changed since the run began.
 
@@ -238,7 +234,7 @@ def _describe_data(
     when the run began, or None for a new run. `may_move` allows a node to have the former data of
     another node, as happens if hosts with their own data return in another order.
     """
-    described = {name: digests.describe(source) for name, source in local.items()}
+    described = {name: digests.describe(source, run.shared) for name, source in local.items()}
     if before is None:
         return described, []
     if "train" in described and "train" not in before["data"]:
@@ -252,7 +248,7 @@ def _describe_data(
             continue
         # Resizing a run changes the data of each node, and possibly the number of batches.
         is_divided = name.startswith("train(") or isinstance(source, sources.Stream)
-        if is_divided and before["nodes"] != settings.nodes:
+        if is_divided and before["nodes"] != run.settings.nodes:
             old = old | {"length": None, "digests": {}}
         found = digests.changes(name, old, described[name], source)
         if found and may_move and name.startswith("train("):
@@ -365,8 +361,11 @@ def _probe_loss(
     probe = functools.partial(probes.probe_loss, own_frozen=own_frozen)
     if run.program.model_shards > 1:
         return probes.attempt(probe, run.program.mesh_objective, like, batch, run.program.placement)
-    with device_memory.room_for(() if own_frozen else run.program.model.frozen):
-        return probes.attempt(probe, run.program.objective, like, batch)
+    memo = {} if own_frozen or run.shared is None else run.shared
+    if (key := json.dumps(batch)) not in memo:
+        with device_memory.room_for(() if own_frozen else run.program.model.frozen):
+            memo[key] = probes.attempt(probe, run.program.objective, like, batch)
+    return memo[key]
 
 
 def _probe_optimizers(program: Program, before: Fingerprint | None) -> dict[str, probes.Probe]:
@@ -382,7 +381,7 @@ def _probe_optimizers(program: Program, before: Fingerprint | None) -> dict[str,
 
 def _software() -> list[Any]:
     """Returns the package versions and JAX settings that can affect random numbers."""
-    versions = map(importlib.metadata.version, ("jax", "jaxlib", "flax", "optax"))
+    versions = map(_version, ("jax", "jaxlib", "flax", "optax"))
     settings = (getattr(jax.config, name) for name in consistency.SETTINGS)
     return [*versions, *settings]
 
