@@ -3,6 +3,8 @@
 Claim: a group finishes sooner than one tuned machine; experiments/worth measures by how much.
 Run: jaxdec train --config=pretrain:int2 --workdir=DIR
      :int2 has 220,000 parameters; data: jaxdec data prepare stdlib
+     :scaled is :int2 with updates in int4
+     :fast (int4) and plain pretrain (int8) have other optimizer settings, which ignore the width
      :124m and :1b have real sizes, and read --config.data.folder=corpus
          data: jaxdec data prepare tokens --source=FILES --tokenizer=NAME --folder=corpus
      on each of 8 peers: jaxdec train ... --config.engine=peers --config.nodes=8
