@@ -38,7 +38,7 @@ COMMANDS = {
     "audit": Command(
         "jaxdec.tools.audit", "start", "check overlap and memory for a target platform"
     ),
-    "plan": Command("jaxdec.tools.plan", "start", "rank topologies by predicted step time"),
+    "plan": Command("jaxdec.tools.plan", "start", "predict which method reaches a loss first"),
     "calibrate": Command(
         "jaxdec.tools.calibrate", "start", "measure compute and network speed for plan"
     ),

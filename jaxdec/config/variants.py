@@ -29,6 +29,16 @@ def resized(config: ConfigDict, nodes: int) -> ConfigDict:
     return changed(config, **sizes, mesh={"node": None})
 
 
+def merged(config: ConfigDict, count: int) -> ConfigDict:
+    """Returns a synchronous config in which the devices of `count` nodes form one node."""
+    config = changed(config, nodes=config.nodes // count, node_microbatches=None)
+    config.mesh.data *= count
+    config.eval_batch = config.eval_batch and config.eval_batch * count
+    if not engine_table.row(config.engine).is_synchronous:
+        config.engine = engine_table.DEFAULT
+    return with_one_peer(config)
+
+
 def on_graph(config: ConfigDict, **topology: Any) -> ConfigDict:
     """Returns the config with these fields of `topology`, and the defaults for its others."""
     return changed(config, topology=default_config().topology.to_dict() | topology)

@@ -5,7 +5,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms
 from jaxdec.config import factories, variants
-from jaxdec.topology import Topology
+from jaxdec.topology import Topology, spectrum
 
 # By the number of nodes, the tokens of one-peer gossip as a multiple of all-reduce's.
 # experiments/token_cost measures them. Those of 64 nodes come from a shorter run.
@@ -33,11 +33,19 @@ def of(config: ConfigDict, graph: Topology) -> float | None:
     compresses = config.algorithm.name in algorithms.having(compresses=True)
     messages = [graph.messages(t) for t in range(graph.period)]
     pauses = config.local_steps or not all(messages) or np.mean(messages) <= graph.n / 2
-    # A few rounds count, so that a rare global average cannot make up for slow mixing.
-    rounds = [graph.matrix(t) for t in reversed(range(2 * graph.n.bit_length()))]
-    left = np.linalg.norm(np.linalg.multi_dot(rounds) - 1 / graph.n, 2) ** (1 / len(rounds))
-    if compresses or pauses or left > MAX_LEFT:
+    if compresses or pauses or _left(graph, 2 * graph.n.bit_length()) > MAX_LEFT:
         return None
     if config.algorithm.scale_to_nodes and variants.suits_scaling(config):
         return measured(graph.n, WITH_MOMENTUM if config.gossip_momentum else SCALED)
     return measured(graph.n) * (GOSSIP_IN_FEW_BITS if factories.has_references(config) else 1)
+
+
+def _left(graph: Topology, steps: int) -> float:
+    """Returns the share of the consensus distance that each of the first `steps` leaves.
+
+    Only a few count, so that a rare global average cannot make up for slow mixing.
+    """
+    graph = graph.outer or graph
+    rounds = tuple(graph.rounds[t % graph.period] for t in range(steps))
+    first = Topology(graph.name, graph.n, rounds, column_stochastic=graph.column_stochastic)
+    return spectrum.norm(first) ** (1 / steps)

@@ -41,7 +41,7 @@ def text(methods: Sequence[Method], nodes: int = 1) -> str:
     lines += filter(None, [winner.caveat])
     for tokens in sorted({each.tokens for each in methods}, key=lambda x: x or math.inf):
         alike = (x for x in methods if x.tokens == tokens)
-        each = min(alike, key=lambda x: (x != winner, x.seconds))
+        each = min(alike, key=lambda x: (x != winner, x.seconds, len(x.flags)))
         step = f"  {each.name}: {1e3 * each.seconds:.4g} ms per step"
         if tokens is not None:
             longer = f": {each.cost / winner.cost:.2f} times as long" * (each != winner)

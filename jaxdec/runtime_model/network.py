@@ -129,6 +129,19 @@ class Network:
         return 2 * (members - 1) / members * size
 
 
+class Everyone(Topology):
+    """The timing of `topology.complete(n)`, without its table of n² messages. It has no weights.
+
+    Args:
+      n: the number of nodes.
+      is_sum: whether they use an all-reduce, instead of each sending a message to every other.
+    """
+
+    def __init__(self, n: int, *, is_sum: bool = True):
+        super().__init__(f"complete({n})", n, ((),))
+        object.__setattr__(self, "means", frozenset({0} if is_sum and n > 1 else ()))
+
+
 Free = dict[str, np.ndarray]  # the time at which each link is next idle, by kind: [links, draws]
 
 
@@ -162,6 +175,10 @@ class Round:
         self._exchanges = [_Exchange.of(source, self._hosts) for source, _ in exchanges]
         # The number of messages sent within the host and to other hosts: [2, nodes, 1].
         self._sent = np.zeros((2, topology.n, 1))
+        self._is_all_to_all = isinstance(topology, Everyone) and topology.n > 1
+        if self._is_all_to_all:
+            on_host = np.bincount(self._hosts)[self._hosts]
+            self._sent[..., 0] = on_host - 1, topology.n - on_host
         received = np.zeros(topology.n)
         for each in self._exchanges:
             inside, between = each.receives & each.is_inside, each.receives & ~each.is_inside
@@ -210,6 +227,8 @@ class Round:
             return np.broadcast_to(free["sum"] + cost.latency, ready.shape)
         if self._merged is not None:
             return self._transfer_merged(self._merged, ready, free, meets)
+        if self._is_all_to_all:
+            return self._transfer_to_all(ready, free, meets)
         if not self._exchanges:
             return ready
         if meets:
@@ -227,6 +246,16 @@ class Round:
             came = np.where(each.is_inside[:, np.newaxis], local, came)
             arrived = np.maximum(arrived, came, out=arrived.copy(), where=each.receives[:, None])
         return self._queue_incoming(arrived, between, free) if self._crowd.any() else arrived
+
+    def _transfer_to_all(self, ready: np.ndarray, free: Free, meets: bool) -> np.ndarray:
+        """Like `transfer`, if every node sends to every other. All then wait for the last."""
+        start = np.broadcast_to(ready.max(axis=0), ready.shape) if meets else ready
+        within, arrivals = self._network.within, []
+        if self._sent[0].any():
+            arrivals.append(start + self._sent[0] * within.seconds(self._size) + within.latency)
+        if self._sent[1].any():
+            arrivals.append(self._send_times(start, free) + self._network.between.latency)
+        return np.broadcast_to(np.max(arrivals, axis=(0, 1)), ready.shape)
 
     def _send_times(self, ready: np.ndarray, free: Free) -> np.ndarray:
         """Returns the time at which each node has finished sending to other hosts.

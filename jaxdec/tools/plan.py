@@ -21,6 +21,7 @@ and says whether DiLoCo, gossip or sparse updates suit the link. For peers, it p
 of local_steps="auto". `--link=20Mbit/s --set downlink=100Mbit/s` gives them a home link.
 """
 
+import contextlib
 import dataclasses
 import json
 import math
@@ -32,19 +33,20 @@ from collections.abc import Sequence
 from absl import flags
 from ml_collections import ConfigDict
 
-from jaxdec.config import factories, spanning, variants
+from jaxdec.config import factories, recipes, spanning, variants
 from jaxdec.config.settings import resolve_mesh
 from jaxdec.console import screen
+from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.files import json_files
 from jaxdec.loop.reporting.throughput import model_flops
 from jaxdec.planning.audit import fitted, spans_hosts, targets
-from jaxdec.planning.runtime import advice, audited, report, spmd
-from jaxdec.planning.runtime.options import load_of, options
+from jaxdec.planning.runtime import advice, audited, layouts, report, spmd
+from jaxdec.planning.runtime.options import load_of
 from jaxdec.planning.runtime.profile import ENGINES, Model, Profile, changed, load
 from jaxdec.run.build import build, objective_of
 from jaxdec.runtime_model.compute import Compute
-from jaxdec.tools import command
+from jaxdec.tools import command, config_file, config_flags
 from jaxdec.topology import complete
 from jaxdec.xla import flops
 
@@ -139,9 +141,11 @@ def for_config(profile: Profile, config: ConfigDict, audit: audited.Results | No
     return dataclasses.replace(profile, compute=compute)
 
 
-def _changes() -> dict[str, str]:
-    """Returns the fields of the profile that the flags override."""
+def _changes(config: ConfigDict) -> dict[str, str]:
+    """Returns the fields of the profile that the flags and the config's engine override."""
     changes = dict(each.partition("=")[::2] for each in SET.value)
+    if engine_table.row(config.engine).is_synchronous_mpi:
+        changes = {"engine": "host"} | changes
     if COMPUTE.value is not None:
         changes = {"compute.mean": str(COMPUTE.value), "compute.source": "as measured"} | changes
     if changes.keys() & {"compute.mean", "compute_mean"}:  # It is meant for this config.
@@ -158,7 +162,7 @@ def _refuse_spanning(problem: str | None) -> None:
 
 def _from_file(config: ConfigDict) -> tuple[ConfigDict, Profile]:
     """Returns the config, and the profile in --profile."""
-    per_node, changes = resolve_mesh(config).devices_per_node, _changes()
+    per_node, changes = resolve_mesh(config).devices_per_node, _changes(config)
     if LINK.value is not None:
         changes = {"bandwidth": f"{targets.rate('--link', LINK.value):f}B/s"} | changes
     profile = load(pathlib.Path(str(PROFILE.value)), changes, per_node)
@@ -186,7 +190,20 @@ def _from_target(config: ConfigDict) -> tuple[ConfigDict, Profile]:
         screen().print(f"note: to fill the target, this plan adds {added}", soft_wrap=True)
     name, objective = objective_of(config)
     profile = audited.profile_of(target, nodes, Model(name, objective.pure.bytes))
-    return config, changed(profile, _changes())
+    return config, changed(profile, _changes(config))
+
+
+def _other_variants() -> dict[str, ConfigDict]:
+    """Returns the other variants in the config file's `VARIANTS`, with the same flags."""
+    own, given, *_ = config_flags.split(sys.argv)
+    if own is None or recipes.is_workdir(own):
+        return {}
+    listed = getattr(config_file.load(own, "planned")[0], "VARIANTS", ())
+    found = {}
+    for name in (f"{own.partition(':')[0]}:{variant}" for variant in listed):
+        with contextlib.suppress(ConfigError):  # The flags need not suit every variant.
+            found[name] = config_file.read(name, given)
+    return {name: config for name, config in found.items() if name != own}
 
 
 def main(_: Sequence[str]) -> None:
@@ -215,19 +232,16 @@ def main(_: Sequence[str]) -> None:
         profile = for_config(profile, config, audit)
         console = screen()
         is_changed = bool(SET.value or (PROFILE.value and LINK.value))
-        console.print(report.header(profile, is_changed), soft_wrap=True)
+        console.print(report.header(profile, config, is_changed), soft_wrap=True)
         network = sent.network(profile)
-        plans = {}
+        plans, others = {}, _other_variants()
         for n in nodes:
-            plans[n] = options(profile, config, sent, n)
+            plans[n] = layouts.all_options(profile, config, sent, n, others)
             console.print(report.table(n, network.devices, plans[n]), "")
         for n, found in plans.items():
             console.print(report.reasons(profile, n, found), soft_wrap=True)
             if sent.sync is not None:
                 console.print(advice.method(profile, sent, n), soft_wrap=True)
-        if min(nodes) > network.devices > 1:
-            layout = "one node per host, which splits its batch over config.mesh.data devices"
-            console.print(f"note: fewer nodes need fewer tokens; try {layout}", soft_wrap=True)
         if note := report.hierarchy_note(config, sent, network.devices):
             console.print(f"note: {note}", soft_wrap=True)
         console.print(report.WITHOUT_HOST, soft_wrap=True)
@@ -238,12 +252,14 @@ def main(_: Sequence[str]) -> None:
             results = report.to_json(profile, plans) | {"warnings": warnings}
             json_file.write_text(json.dumps(results, indent=1))
         if picture is not None:
+            has_workers = engine_table.row(config.engine).has_workers
+            mode = config.asynchronous.mode if has_workers else None
             config = variants.with_gossip(variants.resized(config, nodes[-1]))
             overlap = sent.overlap(profile.engine)
             graph = sent.placed(factories.make_topology(config), network, config.wire_dtype)
             if sent.name == "allreduce":
                 graph = complete(config.nodes)
-            drawn = report.picture(profile, graph, overlap, sent)
+            drawn = report.picture(profile, graph, overlap, sent, mode)
             drawn.savefig(picture, dpi=150)
 
 

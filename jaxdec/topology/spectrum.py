@@ -26,7 +26,8 @@ def norm(topology: Topology) -> float:
     if topology.outer is not None:  # The replicas within a host are equal after every round.
         return norm(topology.outer)
     width = blocks.width(topology)
-    if width > DENSE:
+    # Blocks that hold half of the nodes or more save little.
+    if width > (DENSE if 2 * width < topology.n else DENSE // 8):
         return _lanczos_norm(topology)
     found = product(blocks.blocks(topology, width))
     found[0] -= 1 / found.shape[-1]  # Subtract the global average.

@@ -164,7 +164,7 @@ def test_peers_wait_for_an_exchange_that_outlasts_its_delay_or_its_round():
 def test_a_comparison_waits_for_each_exchange():
     config = quickstart.get_config()
     config.local_steps = 10
-    run = types.SimpleNamespace(config=config, bytes_per_step=6e5)
+    run = types.SimpleNamespace(config=config, bytes_per_step=6e5, messages={})
     assert timing.predict({"local": run}, "1MB/s", 1.0)[0] == pytest.approx({"local": 1.6})
 
 

@@ -15,7 +15,8 @@ from jaxdec.planning.audit import audit, targets
 from jaxdec.planning.runtime import options, report
 from jaxdec.planning.runtime.profile import Model, Profile
 from jaxdec.runtime_model.compute import Compute
-from jaxdec.runtime_model.network import Link
+from jaxdec.runtime_model.model import step_seconds
+from jaxdec.runtime_model.network import Everyone, Link
 from jaxdec.tools.plan import for_config
 from tests.support import methods, runs
 
@@ -299,3 +300,62 @@ def test_gossip_costs_more_on_64_nodes_than_on_16():
     few, between, many = (token_cost.of(config_of({}), graph) for graph in graphs)
     assert many == token_cost.MEASURED[64] > few
     assert between == pytest.approx((few + many) / 2)
+
+
+@pytest.mark.parametrize("overlap", ["none", "backward"])
+@pytest.mark.parametrize("devices", [1, 2, 8])
+def test_an_exchange_among_all_takes_as_long_as_its_single_messages(overlap, devices):
+    profile = profile_of(devices, between=Link(1e6, 1e-3), inside=Link(1e7, 1e-4))
+    single = dataclasses.replace(jaxdec.topology.complete(8), means=frozenset())
+    found, expected = (
+        step_seconds(profile.work, profile.network, graph, overlap, steps=10, draws=1)
+        for graph in (Everyone(8, is_sum=False), single)
+    )
+    assert found == pytest.approx(expected)
+
+
+def test_a_large_plan_builds_no_table_of_all_pairs_of_nodes(monkeypatch):
+    monkeypatch.setattr(options, "MOST_DENSE", 4)
+    monkeypatch.setattr(jaxdec.topology.core, "MAX_DENSE_NODES", 4)
+    found = planned(config_of({"nodes": 8}), profile_of(1))
+    assert {options.ROUNDED_ALL_REDUCE, "ring"} <= {each.name for each in found}
+
+
+@pytest.mark.slow
+def test_a_plan_is_for_the_engine_of_the_config(tmp_path):
+    flags = "--config=quickstart", "--config.nodes=4", "--config.topology.name=ring"
+    flags += "--target=cuda:a100:4x1", "--link=100Mbit/s", "--compute_seconds=0.01"
+    plan = run_plan(tmp_path, *flags, "--config.engine=host")
+    summed = next(x for x in plan["options"] if x["name"] == options.ALL_REDUCE)
+    assert summed["seconds"] == pytest.approx(0.01 + summed["nic_bytes"] / 12.5e6, rel=0.01)
+    assert "drift apart" not in plan["reasons"]
+    plan = run_plan(tmp_path, *flags, "--config.engine=async")
+    assert [x["name"] for x in plan["options"] if x["is_own"]] == ["AD-PSGD on ring"]
+    assert re.search("AD-PSGD on ring, takes 10 ms per step.* drift apart", plan["reasons"])
+
+
+RECIPE = """
+from configs import quickstart
+VARIANTS = "hosts", "longer"
+def get_config(variant=""):
+    config = quickstart.get_config()
+    config.update(nodes=8, batch_size=64, model={"hidden": (256,)}, steps=200)
+    if variant:
+        config.update(nodes=2, mesh={"data": 4}, wire_dtype="int2")
+        config.steps += variant == "longer"
+    return config
+"""
+
+
+@pytest.mark.slow
+def test_one_node_per_host_is_a_candidate_and_so_is_a_variant_that_fits(tmp_path):
+    (tmp_path / "mine.py").write_text(RECIPE)
+    flags = f"--config={tmp_path}/mine.py", "--target=cuda:a100:2x4", "--link=10kbit/s"
+    found = run_plan(tmp_path, *flags, "--compute_seconds=0.01")["options"]
+    [named] = [x for x in found if "as in" in x["name"]]
+    assert (found[0], named["flags"]) == (named, [f"--config={tmp_path}/mine.py:hosts"])
+    [merged] = [x for x in found if x["name"].endswith("one node per host")]
+    again = run_plan(tmp_path, *flags, "--compute_seconds=0.01", *merged["flags"])["options"]
+    [own] = [x for x in again if x["is_own"]]
+    assert "--config.mesh.data=4" in merged["flags"]
+    assert merged["seconds"] == pytest.approx(own["seconds"]) == named["seconds"]

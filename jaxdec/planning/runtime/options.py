@@ -2,6 +2,7 @@
 
 import collections
 import dataclasses
+import functools
 import math
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
@@ -20,6 +21,7 @@ from jaxdec.config.completion import changed
 from jaxdec.config.settings import resolve, resolve_mesh, resolve_outer
 from jaxdec.config.validate import check_references, instability, outer_instability
 from jaxdec.distributed import engine_table
+from jaxdec.engines.asynchronous import averaging_rate
 from jaxdec.engines.peers import kinds
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, feedback, momentum, references, sparse
@@ -34,7 +36,7 @@ from jaxdec.run.optimizer import hierarchy
 from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.tasks.objective import Objective
 from jaxdec.runtime_model.model import MAX_PARTS, Work, step_seconds
-from jaxdec.runtime_model.network import Link, Network
+from jaxdec.runtime_model.network import Everyone, Link, Network
 from jaxdec.topology import Topology
 from jaxdec.xla.compiler import ALL_REDUCE_BUCKET
 
@@ -53,6 +55,8 @@ GRAPHS = (
 )
 GLOBAL = ("allreduce", "diloco", "sparseloco")  # The outer optimizers that have no choice of graph.
 LOCAL_STEPS = 8
+# For more nodes, the candidates leave out graphs with n² messages, which would take long to build.
+MOST_DENSE = 128
 # The candidates for a config with local steps. Formats are in order of decreasing precision.
 INTERVALS = (1, 2, 5, 10, 20, 30, 50, 100, 200, 500, 1000)
 WIRE_FORMATS = (None, "bfloat16", "int8")
@@ -181,12 +185,12 @@ class Load(NamedTuple):
         return "sparse" if self.name == "sparseloco" else "float32"
 
 
-def load_of(config: ConfigDict, profile: Profile) -> Load:
+def load_of(config: ConfigDict, profile: Profile, *, tries_formats: bool = True) -> Load:
     """Returns the size of the messages that a config's algorithm sends, and when it sends them.
 
     `profile` holds a model's size and compute times, and a cluster's link speeds. It is only used
     to check that it describes the same model as `config`. For a config that all-reduces, the result
-    describes the most similar gossip.
+    describes the most similar gossip. `tries_formats` adds the other formats, which takes seconds.
 
     Raises:
       ConfigError: the config and the profile have different models, or the algorithm cannot
@@ -241,6 +245,7 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
     halving = Gossip(topologies.complete(2), wire_dtype="bfloat16")
     summed = algorithms.bytes_sent("allreduce", halving, model.params, 0) / model.bytes
 
+    @functools.cache
     def relative_size(dtype: str | None) -> float:
         if is_sparse:
             return packed[1]
@@ -263,7 +268,7 @@ def load_of(config: ConfigDict, profile: Profile) -> Load:
         algorithm.name,
         waits,
         wire=relative_size(config.wire_dtype),
-        formats=tuple((dtype, relative_size(dtype)) for dtype in dtypes),
+        formats=tuple((dtype, relative_size(dtype)) for dtype in dtypes if tries_formats),
         sync=sync,
         peers=Peers(given, model.params, kinds.of(optimizer.settings)) if uses_hub else None,
         packed=packed,
@@ -305,11 +310,12 @@ def _sent_at(params: PyTree, profile: Profile, accumulate: int) -> tuple[float, 
 
 
 def _optimizer(config: ConfigDict, profile: Profile, objective: Objective) -> Algorithm:
-    """Returns a config's optimizer for the complete graph.
+    """Returns a config's optimizer for the complete graph, or for a large ring.
 
     The config's own graph need not exist for its number of nodes, which --nodes replaces.
     """
-    settings = resolve(config, topologies.complete(max(2, config.nodes)))
+    graph = topologies.complete if config.nodes <= MOST_DENSE else topologies.ring
+    settings = resolve(config, graph(max(2, config.nodes)))
     if profile.engine == "host":
         settings = dataclasses.replace(settings, engine="host")
     named = Algorithm(settings, sync=settings.sync)
@@ -353,6 +359,7 @@ def options(
     *,
     steps: int = 100,
     draws: int = 40,
+    origin: ConfigDict | None = None,
 ) -> list[Option]:
     """Predicts step times of all-reduce, gossip topologies, local steps and AD-PSGD.
 
@@ -369,16 +376,19 @@ def options(
       nodes: the number of nodes.
       steps: the number of steps in each Monte Carlo run.
       draws: the number of Monte Carlo runs.
+      origin: the config to which the candidates' flags are added, if that is another one.
 
     Raises:
       ConfigError: the topology or the profile's hosts do not support this number of nodes.
     """
     given = config if nodes == config.nodes else variants.resized(config, nodes)
     config, sums = variants.with_gossip(given), given.algorithm.name == "allreduce"
+    has_workers = engine_table.row(given.engine).has_workers and not sums
+    origin = given if origin is None else origin
     network = _network(load.network(profile), nodes)
-    step = load.work(profile)
+    step, draws = load.work(profile), draws if profile.compute.std else 1
     summing = ENGINES[profile.engine][2]
-    complete = topologies.complete(nodes)
+    everyone = Everyone(nodes)
 
     def spread(
         graph: Topology, overlap: str, work: Work, sync: SyncSchedule | None, load: Load
@@ -422,19 +432,19 @@ def options(
         else:
             rounds = work.rounds(graph, network)
             sent = float(np.mean([each.bytes_sent for each in rounds])) / profile.nics
-        left = analysis.consensus_factor(graph) ** (1 / graph.period)
+        is_exact = isinstance(graph, Everyone)
         return Option(
             name,
             float(np.median(seconds[0])),
             tuple(map(float, speedup)),
             sent * load.mean_models / every,
-            left,
+            0.0 if is_exact else analysis.consensus_factor(graph) ** (1 / graph.period),
             problem,
             is_own,
             every,
             None if problem or load.mean_models < 1 else token_cost.of(variant, graph),
-            variants.flags(given, variant),
-            variants.caveat(given, variant),
+            variants.flags(origin, variant),
+            variants.caveat(origin, variant),
         )
 
     def gossip(variant: ConfigDict, graph: Topology, suffix: str = "") -> Option:
@@ -444,7 +454,8 @@ def options(
             problem = f"gossip_momentum={variant.gossip_momentum} is unstable or slow on this graph"
         wire = dict(load.formats)[variant.wire_dtype] if suffix else load.wire
         name = _name(placed, network) + suffix
-        return option(name, placed, overlap, variant, problem, variant is config and not sums, wire)
+        is_own = variant is config and not (sums or has_workers)
+        return option(name, placed, overlap, variant, problem, is_own, wire)
 
     def all_reduce(graph: Topology, variant: ConfigDict, wire: float, load: Load) -> Option:
         is_own = sums and _sum_name(variant) == _sum_name(given)
@@ -452,8 +463,8 @@ def options(
 
     work = load.baseline(profile, nodes)
     once = load._replace(models=(), sent_at=work.sent_at)
-    baseline = spread(complete, summing, work, None, once)
-    exact = all_reduce(complete, variants.with_allreduce(given), work.wire, once)
+    baseline = spread(everyone, summing, work, None, once)
+    exact = all_reduce(everyone, variants.with_allreduce(given), work.wire, once)
     found = [dataclasses.replace(exact, speedup=(1.0, 1.0, 1.0))]
     overlap = load.overlap(profile.engine)
     per_host = 1 if load.obstacle(config.wire_dtype) else network.devices
@@ -462,7 +473,7 @@ def options(
         if load.sync is None:
             found.append(gossip(variant, graph))
         elif is_own or not (load.peers or load.name in GLOBAL):
-            graph = complete if load.name == "allreduce" else graph
+            graph = topologies.complete(nodes) if load.name == "allreduce" else graph
             problem = outer_instability(config.outer, graph)
             own = [(config.wire_dtype, load.wire, load.sync)] if is_own else []
             if load.peers is None:
@@ -485,23 +496,37 @@ def options(
         return ranked(found, TIE if load.peers is None else pacing.OVERHEAD)
     # Each node sends every other node two slices, both after the backward pass.
     hops = once._replace(sent_at=(1.0, 1.0) * len(once.sent_at))
-    direct = dataclasses.replace(complete, means=frozenset())
+    direct = Everyone(nodes, is_sum=False)
     slices = 2 * load.rounded / nodes
     found.append(all_reduce(direct, variants.with_allreduce(given, "int4"), slices, hops))
     if load.can_delay or given.algorithm.delayed:  # Its slices leave when the step begins.
         early = once._replace(sent_at=(0.0,))
         found.append(all_reduce(direct, variants.with_delay(given), slices, early))
     one_peer = variants.with_one_peer(config)
-    for base in [config, one_peer] if variants.flags(config, one_peer) else [config]:
+    bases = [config, one_peer] if variants.flags(config, one_peer) else [config]
+    for base in bases if load.formats else ():
         for variant in map(variants.with_scaling, variants.in_fewer_bits(base)):
             if variants.flags(base, variant):
                 found.append(gossip(variant, _graph(variant, load), f" in {variant.wire_dtype}"))
-    if load.name in algorithms.LOCAL and not factories.has_references(config):
-        work = dataclasses.replace(step, wire=load.wire)
+    work, summed = dataclasses.replace(step, wire=load.wire), float(np.median(baseline[0]))
+    if has_workers:
+        found.append(_asynchronous(work, network, _graph(config, load), summed, profile, given))
+    if (
+        load.name in algorithms.LOCAL
+        and not factories.has_references(config)
+        and nodes <= MOST_DENSE
+    ):
         rare = topologies.with_mean(topologies.isolated(nodes), LOCAL_STEPS)
         variant = variants.on_graph(config, name="isolated", mean_every=LOCAL_STEPS)
         found.append(option(f"local steps, averaging every {LOCAL_STEPS}", rare, "none", variant))
-        found += _asynchronous(work, network, nodes, float(np.median(baseline[0])), profile.nics)
+        if nodes > 1 and not has_workers:
+            graph = topologies.complete_bipartite(nodes)
+            found.append(_asynchronous(work, network, graph, summed, profile))
+    return best_first(found)
+
+
+def best_first(found: list[Option]) -> list[Option]:
+    """Returns the verdict's choice, and then the other candidates as `ranked` sorts them."""
     best = verdict.best([each.method for each in ranked(found)])
     return sorted(ranked(found), key=lambda each: each.method != best)
 
@@ -631,6 +656,8 @@ def _graphs(config: ConfigDict, load: Load, devices: int) -> Iterator[tuple[Conf
     yield config, own
     seen = {own.rounds}
     for name in GRAPHS if config.nodes > devices else ():
+        if name == "complete" and config.nodes > MOST_DENSE:
+            continue
         variant = variants.on_graph(config, name=name)
         if devices > 1:
             variant = variants.on_graph(config, name="hierarchical", outer=name, local=devices)
@@ -659,11 +686,25 @@ def _name(graph: Topology, network: Network) -> str:
 
 
 def _asynchronous(
-    work: Work, network: Network, nodes: int, baseline: float, nics: int
-) -> Iterator[Option]:
-    if nodes < 2:
-        return
-    found = pairs.pace(work, network, topologies.complete_bipartite(nodes))
-    speedup = baseline / found.seconds
-    sent = found.sent * network.devices / nics
-    yield Option("AD-PSGD", found.seconds, (speedup, speedup, speedup), sent, found.left)
+    work: Work,
+    network: Network,
+    graph: Topology,
+    baseline: float,
+    profile: Profile,
+    own: ConfigDict | None = None,
+) -> Option:
+    """Returns AD-PSGD as a candidate. `own` is the config, if that is its method."""
+    with factories.as_config_error():
+        found = pairs.pace(work, network, graph, mode=own.asynchronous.mode if own else "delta")
+    caveat = None
+    if found.averages < averaging_rate.LEAST:
+        caveat = f"Its workers average only {found.averages:.2g} times per step, and drift apart."
+    return Option(
+        f"AD-PSGD on {graph.name.partition('(')[0]}" if own else "AD-PSGD",
+        found.seconds,
+        (baseline / found.seconds,) * 3,
+        found.sent * network.devices / profile.nics,
+        found.left,
+        is_own=own is not None,
+        caveat=caveat,
+    )

@@ -1,5 +1,6 @@
 """Estimates AD-PSGD's step time for `jaxdec plan`, by event simulation."""
 
+import warnings
 from typing import NamedTuple
 
 import numpy as np
@@ -20,15 +21,23 @@ class Pace(NamedTuple):
       seconds: the time per step.
       sent: the bytes sent per worker and step.
       left: the factor by which one step shrinks the root-mean-square consensus distance.
+      averages: the pairwise averages per worker and step.
     """
 
     seconds: float
     sent: float
     left: float
+    averages: float
 
 
 def pace(
-    work: Work, network: Network, topology: Topology, *, steps: int = 100, seed: int = 0
+    work: Work,
+    network: Network,
+    topology: Topology,
+    *,
+    mode: str = "delta",
+    steps: int = 100,
+    seed: int = 0,
 ) -> Pace:
     """Simulates AD-PSGD on a virtual clock, and returns its cost per step.
 
@@ -40,6 +49,7 @@ def pace(
         independently.
       network: the network between the nodes.
       topology: a bipartite topology, whose neighbours average in pairs.
+      mode: the config's `asynchronous.mode`.
       steps: the number of gradients per node.
       seed: the seed for gradient times and the choice of partners.
 
@@ -59,10 +69,14 @@ def pace(
     cluster = Cluster(n, times, NicQueues(n, network), work.wire * work.size)
     asks = graph.pairs(topology).asks
     replicas = [TimingOnlyReplica() for _ in range(n)]
-    events = AdPsgd(cluster, replicas, no_gradient, n * steps, asks, seed=seed)
-    *_, last = events
+    events = AdPsgd(cluster, replicas, no_gradient, n * steps, asks, mode, seed)
+    with warnings.catch_warnings():  # No worker runs here. The result has the rate.
+        warnings.filterwarnings("ignore", "the workers average their models only")
+        *_, last = events
     # Each pairwise average is a projection (W² = W), so the mean matrix also gives the contraction
     # of squared distances.
     exchanges = events.meetings.sum() / 2 / steps
     left = (1 - gap(mixing(events.meetings))) ** (exchanges / 2)
-    return Pace(last.seconds / steps, cluster.network.sent / steps / n, float(left))
+    return Pace(
+        last.seconds / steps, cluster.network.sent / steps / n, float(left), 2 * exchanges / n
+    )

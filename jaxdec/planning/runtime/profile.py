@@ -144,7 +144,7 @@ class Profile:
 
     def save(self, path: pathlib.Path) -> None:
         """Writes the profile as JSON."""
-        path.expanduser().write_text(json.dumps(dataclasses.asdict(self), indent=1) + "\n")
+        path.expanduser().write_text(json.dumps(_as_json(self), indent=1) + "\n")
 
 
 _CHOICES = {"engine": ENGINES, "distribution": DISTRIBUTIONS, "all_reduce": ALL_REDUCES}
@@ -183,10 +183,19 @@ def load(path: pathlib.Path, changes: Mapping[str, str] | None = None, devices: 
 
 def changed(profile: Profile, changes: Mapping[str, str]) -> Profile:
     """Returns a copy of a profile with the overrides that `load` takes."""
-    data = json.loads(json.dumps(dataclasses.asdict(profile)))
+    data = json.loads(json.dumps(_as_json(profile)))
     if not profile.compute.mean:
         del data["compute"]["mean"]
     return _with_changes(data, changes, "--set ")
+
+
+def _as_json(profile: Profile) -> dict[str, Any]:
+    """Returns the fields of a profile. A rate that is too low to be read without a unit has one."""
+
+    def written(name: str, x: Any) -> Any:
+        return f"{x:f}B/s" if name in _RATES and x is not None and x < LEAST_USUAL_RATE else x
+
+    return dataclasses.asdict(profile, dict_factory=lambda xs: {k: written(k, x) for k, x in xs})
 
 
 def _with_changes(data: dict[str, Any], changes: Mapping[str, str], where: str) -> Profile:

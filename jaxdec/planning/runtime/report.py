@@ -9,14 +9,15 @@ from matplotlib.figure import Figure
 from ml_collections import ConfigDict
 from rich.table import Table
 
-from jaxdec import topology as topologies
+from jaxdec.distributed import engine_table
 from jaxdec.peers import pacing
 from jaxdec.planning import token_cost, verdict
-from jaxdec.planning.runtime import local_steps
+from jaxdec.planning.runtime import local_steps, pairs
 from jaxdec.planning.runtime.options import Load, Option
 from jaxdec.planning.runtime.profile import ENGINES, Profile
 from jaxdec.planning.tables import titled
 from jaxdec.runtime_model.model import step_seconds
+from jaxdec.runtime_model.network import Everyone
 from jaxdec.topology import Topology
 
 FAR = 2.0  # warn about extrapolating beyond the calibrated range by more than this factor
@@ -26,13 +27,14 @@ WITHOUT_HOST = (
 )
 
 
-def header(profile: Profile, is_changed: bool) -> str:
+def header(profile: Profile, config: ConfigDict, is_changed: bool) -> str:
     """Says what a plan is for. The description of a profile that `is_changed` may be outdated."""
     rate = f"{profile.between.bandwidth * profile.nics * 8 / 1e9:.4g} Gbit/s"
     if profile.downlink is not None:
         rate += f" up and {profile.downlink * 8 / 1e9:.4g} down"
     sharing = "device" if profile.devices == 1 else f"{profile.devices} devices"
-    text = f"{profile.model.name}, engine {profile.engine}, {rate} per {sharing}"
+    engine = profile.engine if config.engine == engine_table.DEFAULT else config.engine
+    text = f"{profile.model.name}, engine {engine}, {rate} per {sharing}"
     return text if is_changed else f"{profile.machine}: {text}"
 
 
@@ -91,13 +93,16 @@ def _verdict(nodes: int, found: Sequence[Option]) -> str:
 
 
 def _config_topology_note(found: Sequence[Option]) -> str:
-    """Returns a note if training on the config's topology is unstable or slower than all-reduce.
-
-    Otherwise, it returns an empty string.
-    """
+    """Says if the config's method is unstable, slower than all-reduce, or has no verdict."""
     own = next(each for each in found if each.is_own)
     if own.problem is not None:
         return f" The config's topology is unstable: {own.problem}."
+    if own.tokens is None and found[0].tokens is not None:
+        return (
+            f" The config's method, {own.name}, takes {1e3 * own.seconds:.4g} ms per step, a "
+            f"speed-up of {own.speedup[0]:.2f}. It cannot win, because its cost in tokens is "
+            f"unknown. {own.caveat or ''}"
+        ).rstrip()
     if own.speedup[0] < 0.995:
         longer = 100 * (1 / own.speedup[0] - 1)
         return f" The config's topology, {own.name}, takes {longer:.0f} % longer than all-reduce."
@@ -166,14 +171,20 @@ def plan_json(profile: Profile, nodes: int, found: Sequence[Option]) -> dict[str
     }
 
 
-def picture(profile: Profile, graph: Topology, overlap: str, load: Load | None = None) -> Figure:
+def picture(
+    profile: Profile,
+    graph: Topology,
+    overlap: str,
+    load: Load | None = None,
+    asynchronous: str | None = None,
+) -> Figure:
     """Plots a topology's predicted speed-up over all-reduce as a contour map.
 
     The axes are the network bandwidth and the relative standard deviation of the gradient time.
     `profile` holds the cluster's compute times and link speeds. `overlap` says when transfers
     start: during the previous update ("previous"), during the gradient computation ("step"), during
     the backward pass ("backward"), or after that pass ("none"). `load` describes the size and
-    timing of the algorithm's messages.
+    timing of the algorithm's messages. `asynchronous` is the mode of AD-PSGD, to draw that method.
     """
     work, network = profile.work, profile.network
     if load is not None:
@@ -184,7 +195,7 @@ def picture(profile: Profile, graph: Topology, overlap: str, load: Load | None =
     here, std = profile.between.bandwidth, work.compute.std
     rates = here * np.geomspace(1 / 16, 16, 13)
     spreads = np.linspace(0.0, max(0.5, 1.25 * std), 6)
-    complete, summing = topologies.complete(graph.n), ENGINES[profile.engine][2]
+    everyone, summing = Everyone(graph.n), ENGINES[profile.engine][2]
     ratio = np.zeros((len(spreads), len(rates)))
     for row, spread in enumerate(spreads):
         drawn = dataclasses.replace(work, compute=dataclasses.replace(work.compute, std=spread))
@@ -192,8 +203,12 @@ def picture(profile: Profile, graph: Topology, overlap: str, load: Load | None =
             link = dataclasses.replace(network.between, bandwidth=nics * rate)
             linked = dataclasses.replace(network, between=link)
             summed = dataclasses.replace(baseline, compute=drawn.compute)
-            slow = step_seconds(summed, linked, complete, summing, steps=60, draws=16)
-            if load is None or load.sync is None:
+            slow = step_seconds(summed, linked, everyone, summing, steps=60, draws=16)
+            if asynchronous is not None:
+                fast = np.array(
+                    pairs.pace(drawn, linked, graph, mode=asynchronous, steps=30).seconds
+                )
+            elif load is None or load.sync is None:
                 predict = step_seconds if load is None else load.step_seconds
                 fast = predict(drawn, linked, graph, overlap, steps=60, draws=16)
             else:
