@@ -15,7 +15,7 @@ from configs import default
 from experiments.study import markdown, read_lines
 from jaxdec import topology as topologies
 from jaxdec.distributed import hosts
-from jaxdec.distributed.hosts import Job
+from jaxdec.distributed.launchers import Job
 from jaxdec.run.build import build
 from jaxdec.runtime_model.compute import Compute
 from jaxdec.runtime_model.model import Work, ends

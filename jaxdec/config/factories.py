@@ -27,14 +27,13 @@ from jaxdec.data.parallel_text.translation import PairsDataset
 from jaxdec.data.sources import UserData
 from jaxdec.data.text import token_files
 from jaxdec.data.vision import imagenet
-from jaxdec.distributed import engine_table, launchers
+from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.topology import Topology, functions, serialization
 from jaxdec.topology.redraw import Redrawn
 
 MODES = ("train", "evaluate")
-ENGINES = launchers.ENGINES
 UPDATES = ("delta", "strict")  # The choices for `config.asynchronous.mode`.
 SCHEDULED_BY = ("global", "local")
 MESH_AXES = ("node", "local", "data", "model")

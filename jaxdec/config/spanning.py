@@ -1,7 +1,6 @@
 """Notices a node whose devices are on several hosts, and finds a layout without such nodes."""
 
 import math
-import operator
 from collections.abc import Collection
 from typing import Any
 
@@ -50,5 +49,5 @@ def layout(config: ConfigDict, nodes: int, size: int) -> dict[str, Any]:
         fields |= {f"topology.{name}": x for name, x in default_config().topology.items()}
     # A config may derive its batch from the number of nodes, so both are always given.
     return {"nodes": nodes, "batch_size": rows * nodes * shards} | {
-        name: value for name, value in fields.items() if value != operator.attrgetter(name)(config)
+        name: value for name, value in fields.items() if value != config[name]
     }

@@ -9,7 +9,6 @@ import importlib.util
 import inspect
 import itertools
 import math
-import operator
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
@@ -21,7 +20,7 @@ from jaxdec import algorithms, errors, limits, models
 from jaxdec.algorithms import outer_rates
 from jaxdec.config import communication, factories, sharing, spanning
 from jaxdec.config.completion import completed
-from jaxdec.config.defaults import default_config
+from jaxdec.config.defaults import FIELDS, default_config
 from jaxdec.config.settings import (
     BuiltinData,
     MeshSettings,
@@ -87,18 +86,6 @@ _LIMITS = {
     "seed": limits.SEED,
     "data.workers": limits.ON_A_HOST,
 }
-# These may be None.
-_OPTIONAL = (
-    "wandb",
-    "learned_state",
-    "eval_batch",
-    "eval_examples",
-    "data.workers",
-    "checkpoint_minutes",
-    "keep_every",
-    "skip_batches",
-    "gossip_momentum",
-)
 
 
 def check_data(config: ConfigDict, dataset: UserData) -> None:
@@ -210,11 +197,11 @@ def validate(
 def _check_fields(config: ConfigDict) -> None:
     """Checks the ranges and allowed values of config fields, without building any object."""
     for field, (is_valid, valid) in _RANGES.items():
-        value = operator.attrgetter(field)(config)
-        if not (field in _OPTIONAL if value is None else is_valid(value)):
+        value, is_optional = config[field], isinstance(FIELDS[field][0], type)
+        if not (is_optional if value is None else is_valid(value)):
             raise ConfigError(f"config.{field}={value} must be {valid}")
     for field, limit in _LIMITS.items():
-        limit.check(f"config.{field}", operator.attrgetter(field)(config))
+        limit.check(f"config.{field}", config[field])
     is_builtin = config.task.file is None
     names = {
         **algorithms.NAMES,
@@ -222,7 +209,7 @@ def _check_fields(config: ConfigDict) -> None:
     }
     for field, value, choices in (
         ("mode", config.mode, factories.MODES),
-        ("engine", config.engine, factories.ENGINES),
+        ("engine", config.engine, engine_table.TABLE),
         ("asynchronous.mode", config.asynchronous.mode, factories.UPDATES),
         ("asynchronous.schedule", config.asynchronous.schedule, factories.SCHEDULED_BY),
         ("lift", config.lift, factories.LIFTS),

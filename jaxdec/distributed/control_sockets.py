@@ -63,10 +63,8 @@ class Peer:
 
     def send(self, message: Message) -> None:
         """Sends a message. Errors are ignored, because `receive` detects a closed connection."""
-        try:
-            self.wire.sendall(json.dumps(message).encode() + b"\n")
-        except OSError:
-            return
+        with contextlib.suppress(OSError):
+            handshake.send(self.wire, message)
 
     def receive(self) -> list[Message] | None:
         """Returns the messages that have arrived, or None if the connection is closed."""

@@ -50,7 +50,7 @@ def accept(
                             new, challenge = server.accept()[0], secrets.token_hex(16)
                             pending[new] = challenge, bytearray()
                             selector.register(new, selectors.EVENT_READ, new)
-                            _send(new, {"challenge": challenge})
+                            send(new, {"challenge": challenge})
                         continue
                     try:
                         greeting = _read_greeting(ready, token, *pending[ready])
@@ -80,9 +80,9 @@ def _read_greeting(
         return None
     message = _parse(received)
     if not _proves(message, token, f"peer {challenge}"):
-        _send(connection, {"proof": None})
+        send(connection, {"proof": None})
         raise ValueError("the client's handshake is not signed with this job's secret token")
-    _send(connection, {"proof": _sign(token, f"coordinator {message.get('challenge')}")})
+    send(connection, {"proof": _sign(token, f"coordinator {message.get('challenge')}")})
     return message
 
 
@@ -96,7 +96,7 @@ def greet(connection: socket.socket, token: str, greeting: Message) -> bool:
     challenge = secrets.token_hex(16)
     with connection.makefile("rb", buffering=0) as lines:  # Later messages stay in the socket.
         proof = _sign(token, f"peer {_parse(lines.readline(MAX_BYTES)).get('challenge')}")
-        _send(connection, greeting | {"proof": proof, "challenge": challenge})
+        send(connection, greeting | {"proof": proof, "challenge": challenge})
         return _proves(_parse(lines.readline(MAX_BYTES)), token, f"coordinator {challenge}")
 
 
@@ -108,7 +108,8 @@ def _proves(message: Message, token: str, text: str) -> bool:
     return hmac.compare_digest(str(message.get("proof")).encode(), _sign(token, text).encode())
 
 
-def _send(connection: socket.socket, message: Message) -> None:
+def send(connection: socket.socket, message: Message) -> None:
+    """Sends a message as one line of JSON."""
     connection.sendall(json.dumps(message).encode() + b"\n")
 
 

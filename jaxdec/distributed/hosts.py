@@ -17,25 +17,13 @@ from jax.experimental import multihost_utils
 
 from jaxdec.distributed import autotuning, gpus, job_file
 from jaxdec.distributed.control_sockets import GRACE, HANGS, Watch, end_process, meet, meet_again
-from jaxdec.distributed.launchers import LOOPBACK, Job, find, listening_address
+from jaxdec.distributed.launchers import LOOPBACK, Job, listening_address
 from jaxdec.distributed.watchdog import MainThread
-from jaxdec.errors import EXIT_CODES, HostsError, exit_code, print_warning
+from jaxdec.errors import EXIT_CODES, HostsError, TrainingInterruptedError, exit_code, print_warning
 from jaxdec.xla import cache, flags, internals
 
 with epy.lazy_imports():
     import orbax.checkpoint as ocp
-
-__all__ = [
-    "HostsError",
-    "Job",
-    "any_process",
-    "connect",
-    "find",
-    "gather",
-    "host_of",
-    "on_process_0",
-    "report_step",
-]
 
 FOREVER = 10**9  # Milliseconds. The control sockets end a wait for a lost process.
 XLA_SECONDS = 7200  # The least time after which XLA aborts a process whose GPUs wait.
@@ -48,23 +36,18 @@ _collectives = itertools.count()  # Numbers the collectives, which all processes
 
 
 @contextlib.contextmanager
-def connect(
-    job: Job | None,
-    timeout: float,
-    watchdog_seconds: float,
-    expected_exits: tuple[type[BaseException], ...] = (),
-) -> Iterator[None]:
+def connect(job: Job | None, timeout: float, watchdog_seconds: float) -> Iterator[None]:
     """Connects the processes of a job through `jax.distributed` for the duration of the block.
 
     Call it before any other use of JAX. If a process dies, stops sending heartbeats or raises an
     exception, the others exit with code 1 and print one line that names the failed process.
+    `TrainingInterruptedError`, which all processes raise together, is not a failure.
 
     Args:
       job: The coordinator's address, the process count and this process's index. If None, nothing
         is connected.
       timeout: Seconds to wait for all processes to connect.
       watchdog_seconds: Seconds without a heartbeat after which a process counts as lost.
-      expected_exits: Exceptions that all processes raise together, which are not failures.
 
     Raises:
       HostsError: The processes could not be connected.
@@ -74,7 +57,7 @@ def connect(
         yield
         return
     try:
-        with _connected(job, timeout, watchdog_seconds, expected_exits):
+        with _connected(job, timeout, watchdog_seconds):
             yield
     except BaseException as error:
         if job.process == 0 and not isinstance(error, GeneratorExit):
@@ -83,12 +66,7 @@ def connect(
 
 
 @contextlib.contextmanager
-def _connected(
-    job: Job,
-    timeout: float,
-    watchdog_seconds: float,
-    expected_exits: tuple[type[BaseException], ...],
-) -> Iterator[None]:
+def _connected(job: Job, timeout: float, watchdog_seconds: float) -> Iterator[None]:
     global _watch, _meeting
     assert job.coordinator is not None
     assert job.processes is not None
@@ -108,7 +86,7 @@ def _connected(
     def is_expected(error: BaseException) -> bool:
         # After Ctrl-C, all processes turn the error that stopped them into a KeyboardInterrupt.
         first = error.__context__ if isinstance(error, KeyboardInterrupt) else error
-        return isinstance(first, expected_exits)
+        return isinstance(first, TrainingInterruptedError)
 
     with main.hearing():
         try:

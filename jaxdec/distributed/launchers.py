@@ -26,7 +26,6 @@ PROCESSES, PROCESS, TOKEN = "JAXDEC_PROCESSES", "JAXDEC_PROCESS", "JAXDEC_JOB_TO
 LAUNCHED = "JAXDEC_LOCAL_PROCESSES"
 # A folder in which a child of `jaxdec launch` names the MPI engine that it needs.
 ENGINE_REQUEST = "JAXDEC_ENGINE_REQUEST"
-ENGINES = tuple(engine_table.TABLE)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -217,15 +217,13 @@ class Placement:
             lambda x, spec: _abstract(x, self.shared(spec)), tree, jax.tree.broadcast(specs, tree)
         )
 
-    def row_specs(self, batch: PyTree, *, across_nodes: bool = False) -> PyTree:
+    def row_specs(self, batch: PyTree) -> PyTree:
         """Returns PartitionSpecs that split a batch's leading axis over one node's devices.
 
-        With `across_nodes`, it is split over the devices of all nodes. An array whose leading axis
-        does not divide evenly is replicated.
+        An array whose leading axis does not divide evenly is replicated.
         """
         sizes = {} if self.mesh is None else self.mesh.shape
-        wanted = (*nodes.MANUAL_AXES, *self.batch_axes) if across_nodes else self.batch_axes
-        axes = tuple(axis for axis in wanted if axis in sizes)
+        axes = tuple(axis for axis in self.batch_axes if axis in sizes)
         shards = math.prod(sizes[axis] for axis in axes)
 
         def spec(x: Any) -> PartitionSpec:

@@ -11,7 +11,7 @@ import jax
 from jaxdec.distributed import autotuning, engine_table, hosts, launchers, world
 from jaxdec.distributed.gpus import claim_among_equals
 from jaxdec.distributed.launchers import Job
-from jaxdec.errors import HostsError, PeerTimeoutError, TrainingInterruptedError
+from jaxdec.errors import HostsError, PeerTimeoutError
 from jaxdec.xla import platforms, streams
 
 
@@ -78,7 +78,7 @@ def join_with_jax(
         _connect_tpu_pod(timeout)
     if job is not None and gpus != 1 and autotuning.cards():
         streams.separate_communicators()
-    return hosts.connect(job, timeout, watchdog_seconds, (TrainingInterruptedError,))
+    return hosts.connect(job, timeout, watchdog_seconds)
 
 
 def ask_launcher_for_mpi(engine: str) -> None:

@@ -351,11 +351,11 @@ class Transport:
         return time.monotonic() - self._woke < TIMEOUT_SECONDS
 
     @contextlib.contextmanager
-    def keep_alive(self, pulse: Callable[[], None] | None = None) -> Iterator[None]:
+    def keep_alive(self, pulse: Callable[[], None]) -> Iterator[None]:
         """Sends heartbeats from an extra thread for the duration of the `with` block.
 
         Use it around work that may block the communication thread, which normally sends them.
-        The thread calls `pulse`, by default the method of that name, every `IDLE_SLEEP` seconds.
+        The thread calls `pulse` every `IDLE_SLEEP` seconds.
         """
         ended = threading.Event()
 
@@ -363,7 +363,7 @@ class Transport:
             while not ended.wait(IDLE_SLEEP):
                 # The next call of `poll` raises these again, in a thread that can end the run.
                 with contextlib.suppress(LeftBehindError, PeerTimeoutError):
-                    (pulse or self.pulse)()
+                    pulse()
 
         thread = threading.Thread(target=run)
         thread.start()

@@ -49,34 +49,20 @@ PIECES = 16  # The messages per hop of an all-reduce that gives way to other tra
 _MESSAGE_SHARE, _MIN_MESSAGE_BYTES = 1 / 32, 2**20
 
 
-def ring_hops(
-    array: np.ndarray, position: int, size: int
-) -> Iterator[tuple[np.ndarray, np.ndarray, bool]]:
-    """Yields the steps that one process takes in a ring all-reduce of `array`.
-
-    The ring has `size` members, and this process is at index `position`.
-
-    Each step is a tuple (slice to send, slice to update, flag). Both slices are views of the flat
-    `array`. If the flag is true, the caller reduces the received values into the slice to update,
-    for example by adding. Otherwise, the caller overwrites that slice. All members end with bitwise
-    equal results.
-    """
-    shards = np.array_split(array, size)
-    for hop in range(2 * (size - 1)):
-        yield shards[(position - hop) % size], shards[(position - hop - 1) % size], hop < size - 1
-
-
 def ring_reduce(
     array: np.ndarray, position: int, size: int, combine: np.ufunc = np.add
 ) -> Iterator[tuple[np.ndarray, np.ndarray]]:
     """Reduces a flat array in place over a ring of `size` members, of which this is `position`.
 
     For each hop, it yields the array to send to the next member, and a buffer that the caller must
-    fill from the previous one.
+    fill from the previous one. All members end with bitwise equal results.
     """
-    for sent, shard, is_reduced in ring_hops(array, position, size):
+    shards = np.array_split(array, size)
+    for hop in range(2 * (size - 1)):
+        # The first pass around the ring reduces each shard, and the second copies it to all.
+        shard, is_reduced = shards[(position - hop - 1) % size], hop < size - 1
         received = np.empty_like(shard) if is_reduced else shard
-        yield sent, received
+        yield shards[(position - hop) % size], received
         if is_reduced:
             combine(shard, received, out=shard)
 

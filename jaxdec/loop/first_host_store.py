@@ -43,9 +43,6 @@ class FirstHostStore(Store):
         fields = transfer.hand_out(lambda _: kept and kept._asdict())
         return fields and best.Best(**fields)
 
-    def _open_finished(self, folder: storage.Path) -> None:
-        pass
-
     def _with_frozen(self, folder: storage.Path) -> Run:
         if hosts.any_process(
             frozen.needs_files(self.run.program, folder if self.is_owner else None)

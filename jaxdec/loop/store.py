@@ -99,7 +99,6 @@ class Store:
             self._check_task(folder, finished=True)
             self.run, self.summary = self._with_frozen(folder), summary
             self.records = self.agreed(read_records(folder))
-            self._open_finished(folder)
             yield True
             return
         self.on_each_disk(lambda: check_locks(folder), ConfigError)
@@ -227,9 +226,6 @@ class Store:
         """Calls `f` once per copy of the workdir. All get a JSON result, or raise its `error`."""
         return self.run.processes.on_first(f, error)
 
-    def _open_finished(self, folder: storage.Path) -> None:
-        self.checkpoints = Checkpoints(folder, read_only=True)
-
     def _with_frozen(self, folder: storage.Path) -> Run:
         return frozen.restored(self.run, folder)
 
@@ -280,6 +276,8 @@ class Store:
         return Checkpoints(folder, keep_every=settings.keep_every, start=step, is_shared=is_shared)
 
     def _collect(self) -> Result:
-        run, kept = self.run, self.checkpoints
-        saved = kept.state if isinstance(kept, InMemory) else stored.latest(kept.workdir)
-        return collect_result(run, self.folder, saved, self.records, self.summary)
+        if self.folder is not None:
+            saved = stored.latest(self.folder)
+            return collect_result(self.run, self.folder, saved, self.records, self.summary)
+        assert isinstance(self.checkpoints, InMemory)
+        return collect_result(self.run, None, self.checkpoints.state, self.records, self.summary)

@@ -16,7 +16,8 @@ from ml_collections import config_flags
 
 from jaxdec import limits, storage
 from jaxdec.config import task
-from jaxdec.distributed import hosts, startup
+from jaxdec.distributed import startup
+from jaxdec.distributed.launchers import Job
 from jaxdec.distributed.world import World
 from jaxdec.errors import EXIT_CODES, RETRY, ConfigError, exit_code, exit_now, print_error
 from jaxdec.tools import config_file, usage
@@ -107,10 +108,10 @@ def workdir() -> storage.Path:
     return storage.path(str(WORKDIR.value))
 
 
-def job() -> hosts.Job:
+def job() -> Job:
     """Returns the multi-process job that the flags describe."""
     name = pathlib.PurePath(WORKDIR.value or "").name  # Hosts may mount it at different paths.
-    return hosts.Job(COORDINATOR.value, PROCESSES.value, PROCESS.value, SERVICE_PORT.value, name)
+    return Job(COORDINATOR.value, PROCESSES.value, PROCESS.value, SERVICE_PORT.value, name)
 
 
 @contextmanager

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 
 from ml_collections import ConfigDict
 
-from jaxdec.config import fields, recipes
+from jaxdec.config import recipes
+from jaxdec.config.defaults import FIELDS, default_config
 
 COMMON = """Common options:
   --config=quickstart                    A recipe, or your own config file
@@ -45,8 +46,6 @@ def text(doc: str, width: int = 80, all_fields: bool = True) -> str:
       all_fields: Whether to list the fields, or only to say which command lists them.
     """
     titles = [(name, recipes.title(path)) for name, path in recipes.files().items()]
-    described = fields.described()
-    own = [field for field in described if "." not in field.name and not _is_group(field)]
     summary, *details = _paragraphs(doc, width)
     lines = [
         summary,
@@ -59,11 +58,11 @@ def text(doc: str, width: int = 80, all_fields: bool = True) -> str:
     if not all_fields:
         return "\n".join([*lines, *textwrap.wrap(_ALL_FIELDS, width)]) + "\n"
     lines += ["Fields, for --config.FIELD=VALUE, with their defaults:"]
-    lines += _table([(_assigned(field), field.meaning) for field in own], width)
-    for group in filter(_is_group, described):
-        members = [field for field in described if field.name.startswith(f"{group.name}.")]
-        lines += ["", *textwrap.wrap(f"{group.name}: {group.meaning}", width)]
-        lines += _table([(_assigned(field), field.meaning) for field in members], width)
+    groups = [name for name, (default, _) in FIELDS.items() if default is ConfigDict]
+    lines += _fields([name for name in FIELDS if "." not in name and name not in groups], width)
+    for group in groups:
+        lines += ["", *textwrap.wrap(f"{group}: {FIELDS[group][1]}", width)]
+        lines += _fields([name for name in FIELDS if name.startswith(f"{group}.")], width)
     return "\n".join(lines) + "\n"
 
 
@@ -73,12 +72,10 @@ def _paragraphs(doc: str, width: int) -> Iterator[str]:
         yield f"{each if each.startswith(' ') else textwrap.fill(each, width)}\n"
 
 
-def _is_group(field: fields.Field) -> bool:
-    return isinstance(field.default, ConfigDict)
-
-
-def _assigned(field: fields.Field) -> str:
-    return f"{field.name}={field.default}"
+def _fields(names: list[str], width: int) -> Iterator[str]:
+    """Yields a table of fields with their defaults and help texts."""
+    config = default_config()
+    return _table([(f"{name}={config[name]}", FIELDS[name][1]) for name in names], width)
 
 
 def _table(rows: list[tuple[str, str]], width: int) -> Iterator[str]:

@@ -17,8 +17,6 @@ from ml_collections import ConfigDict
 from numpy.typing import ArrayLike
 
 from jaxdec import algorithms, errors, topology
-from jaxdec import topology as topologies
-from jaxdec.algorithms import table
 from jaxdec.config import factories, random_graphs, switching, validate
 from jaxdec.config.defaults import default_config
 from jaxdec.config.task import OBJECTS, Data, Loss, Model, Task, Trainable
@@ -336,11 +334,8 @@ def _is_registered(group: str, options: Any, optimizer: object) -> bool:
     "name", `optimizer` is used instead, because `fit` accepts an algorithm's name as its
     `optimizer`.
     """
-    module = {"algorithm": table, "outer": table, "topology": topologies}.get(group)
-    if module is None:
-        return False
     default = optimizer if group == "algorithm" else None
-    return str(options.get("name", default)) in module.NAMES.keys() - module.BUILTIN
+    return str(options.get("name", default)) in switching.registered(group)
 
 
 def _remedy(config: ConfigDict, name: str, value: Any) -> str:

@@ -104,13 +104,11 @@ class Checkpoints:
     """Writes checkpoints to `folder`/checkpoints in the background.
 
     A checkpoint holds the state of every node and the training metrics that are not yet logged.
-    Incomplete checkpoints are ignored.
+    Incomplete checkpoints are deleted.
 
     Args:
       folder: The workdir.
       keep: The number of most recent checkpoints to keep.
-      read_only: If true, nothing is written or created.
-      clean: Whether to delete incomplete checkpoints. Only one MPI process may do that.
       streams: Whether `save` writes one array at a time and waits, instead of copying them all.
       keep_every: The steps between milestones. The first checkpoint at or after each multiple is
         never deleted, not even by a later writer with another `keep_every`.
@@ -131,8 +129,6 @@ class Checkpoints:
         folder: storage.Path,
         keep: int = 2,
         *,
-        read_only: bool = False,
-        clean: bool = True,
         streams: bool = False,
         keep_every: int | None = None,
         start: int = 0,
@@ -151,11 +147,7 @@ class Checkpoints:
         self._policies: list[Any] = [ocp.checkpoint_managers.LatestN(keep)]
         self._writing = f"writing a checkpoint to {self._folder}"  # For error messages.
         self.describe: Callable[[int], dict[str, Any]] = lambda step: {}
-        options = (
-            ocp.CheckpointManagerOptions(read_only=True, create=False, save_interval_steps=0)
-            if read_only
-            else self._prepare_writing(clean)
-        )
+        options = self._prepare_writing()
         if self.is_alone:
             options.multiprocessing_options = ocp.options.MultiprocessingOptions(
                 active_processes={0}
@@ -166,19 +158,14 @@ class Checkpoints:
         handler = streaming.handler if self._streams else ocp.StandardCheckpointHandler
         arrays = handler(multiprocessing_options=options.multiprocessing_options)
         handlers = {"state": arrays, "log": ocp.JsonCheckpointHandler()}
-        verbosity = logging.get_verbosity()
-        logging.set_verbosity(logging.ERROR)  # Hide Orbax's warning about read-only mode.
-        try:
-            self._manager = retried(
-                f"opening {self._folder}",
-                lambda: manager.Manager(
-                    storage.strict(self._folder), options=options, item_handlers=handlers
-                ),
-            )
-        finally:
-            logging.set_verbosity(verbosity)
+        self._manager = retried(
+            f"opening {self._folder}",
+            lambda: manager.Manager(
+                storage.strict(self._folder), options=options, item_handlers=handlers
+            ),
+        )
 
-    def _prepare_writing(self, clean: bool) -> ocp.CheckpointManagerOptions:
+    def _prepare_writing(self) -> ocp.CheckpointManagerOptions:
         logging.get_absl_logger().addFilter(_is_worth_logging)
         saved = stored.stacked_steps(self.workdir)
         self._preserve([step for step in saved if stored.is_milestone(self.workdir, step)])
@@ -187,7 +174,7 @@ class Checkpoints:
             async_options=ocp.AsyncOptions(
                 timeout_secs=_TIMEOUT_SECONDS, post_finalization_callback=self._warn_if_slow
             ),
-            cleanup_tmp_directories=clean,
+            cleanup_tmp_directories=True,
         )
 
     def _preserve(self, steps: list[int]) -> None:
@@ -340,12 +327,6 @@ class InMemory:
         """
         del step, window, dtypes
         self.state = state
-
-    def restore(self, step: int, like: TrainState) -> tuple[TrainState, Window]:
-        """Returns the state last passed to `save`, and an empty list of pending metrics."""
-        del step, like
-        assert self.state is not None
-        return self.state, []
 
     def wait(self) -> None:
         """Does nothing, because an in-memory checkpoint has no background write to wait for."""

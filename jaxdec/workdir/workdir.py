@@ -185,26 +185,17 @@ def _warn_of_changes(workdir: storage.Path, config: ConfigDict) -> None:
         )
 
 
-def _size_fields(stored: dict[str, Any], config: ConfigDict) -> dict[str, Any]:
-    """Returns the updates to a saved config when its run resumes with another number of nodes.
-
-    `stored` is the saved config. The new node count and batch size come from `config`.
-    """
-    mesh = stored["mesh"] | {"node": config.mesh.node}
-    return {"nodes": config.nodes, "batch_size": config.batch_size, "mesh": mesh, "elastic": True}
-
-
 def record_size(workdir: storage.Path, config: ConfigDict) -> None:
     """Updates config.json when a run resumes with another number of nodes or other settings."""
     stored = _json(workdir / "config.json")
     theirs = dotted(serialization.read(stored))
     ours = dotted(serialization.fields_of(config))
     changes = {name: ours[name] for name in _RECORDED if ours[name] != theirs[name]}
-    stored = serialization.updated(stored, changes)
     if (stored["nodes"], stored["batch_size"]) != (config.nodes, config.batch_size):
-        write_json(workdir / "config.json", stored | _size_fields(stored, config))
-    elif changes:
-        write_json(workdir / "config.json", stored)
+        changes |= {name: ours[name] for name in ("nodes", "batch_size")}
+        stored["elastic"] = True
+    if changes:
+        write_json(workdir / "config.json", serialization.updated(stored, changes))
 
 
 def split_path(path: storage.Path) -> tuple[storage.Path, int | None]:

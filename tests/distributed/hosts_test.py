@@ -21,7 +21,7 @@ from jaxdec.config.settings import resolve
 from jaxdec.config.validate import validate
 from jaxdec.distributed import control_sockets, heartbeat
 from jaxdec.distributed.control_sockets import Watch, meet
-from jaxdec.distributed.hosts import Job, find
+from jaxdec.distributed.launchers import Job, find
 from jaxdec.errors import ConfigError, HostsError, TrainingInterruptedError
 from jaxdec.loop.reporting.metrics import RunLog
 from jaxdec.planning.runtime.profile import load

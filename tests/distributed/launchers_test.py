@@ -12,8 +12,7 @@ from hypothesis import strategies as st
 
 from configs import quickstart
 from jaxdec.distributed import launchers, startup
-from jaxdec.distributed.hosts import Job, find
-from jaxdec.distributed.launchers import first_host
+from jaxdec.distributed.launchers import Job, find, first_host
 from jaxdec.errors import ConfigError, HostsError
 from jaxdec.trainer.trainer import train_and_evaluate
 from tests import ROOT

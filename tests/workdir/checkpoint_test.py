@@ -17,6 +17,7 @@ import numpy as np
 import optax
 import orbax.checkpoint as ocp
 import pytest
+from etils import epath
 from jax.sharding import PartitionSpec
 
 from configs import quickstart
@@ -54,8 +55,8 @@ def _config(**fields):
 
 def _params(folder):
     """Every array of a run's newest checkpoint, as bytes."""
-    manager = Checkpoints(folder, read_only=True)._manager
-    restored = manager.restore(manager.latest_step())["state"]
+    newest = folder / "checkpoints" / str(max(stored.steps(folder)))
+    restored = ocp.StandardCheckpointHandler().restore(epath.Path(newest / "state"))
     return [np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(restored)]
 
 

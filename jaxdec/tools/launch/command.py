@@ -150,7 +150,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--engine",
-        choices=launchers.ENGINES,
+        choices=engine_table.TABLE,
         default=engine_table.DEFAULT,
         help="the program's engine; host and async run under mpirun, and peers get a hub",
     )
