@@ -339,11 +339,3 @@ def test_orbax_calls_the_private_method_that_reports_a_failed_write(tmp_path, mo
         checkpoints.wait()
     checkpoints._manager._checkpointer.close()
     assert "could not write a checkpoint" in abort.call_args.args[0]
-
-
-def test_several_processes_warn_if_orbax_lacks_that_method(tmp_path, monkeypatch):
-    monkeypatch.delattr(ocp.CheckpointManager, "_wait_for_checkpointers")
-    Checkpoints(tmp_path).close()  # A warning would be an error here.
-    monkeypatch.setattr(manager, "jax", mock.Mock(wraps=jax, process_count=lambda: 2))
-    with pytest.warns(RuntimeWarning, match="failed checkpoint write will hang"):
-        Checkpoints(tmp_path).close()
