@@ -41,13 +41,11 @@ def can_batch(run_data: RunData) -> bool:
     not use the profiler or Weights & Biases, because both are global to the process.
     """
     settings = run_data.settings
-    is_chosen = settings.nodes_per_device > 1 and run_data.settings.config.lift == "auto"
+    is_chosen = settings.nodes_per_device > 1 and settings.config.lift == "auto"
     can_simulate = settings.lift == "simulate" or (is_chosen and jax.process_count() == 1)
     if not (settings.traits.is_one_program and can_simulate):
         return False
-    if (
-        run_data.settings.config.clock.enabled or run_data.shares
-    ):  # These need another training loop or step.
+    if settings.config.clock.enabled or run_data.shares:  # These need another loop or step.
         return False
     return not (run_data.streams() or settings.profile_steps or settings.wandb)
 
@@ -81,7 +79,7 @@ def code_of(program: Program) -> Hashable:
     The weights may differ. A task can depend on its seed in any other way too, for example through
     a constant in the loss, and then one compiled step cannot serve both runs.
     """
-    objective = program.objective
+    objective, model = program.objective, program.model
 
     def compute(
         params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree, step: Any
@@ -92,18 +90,11 @@ def code_of(program: Program) -> Hashable:
             value, *others = objective(params, *inputs, train=True)
             return value, others
 
-        return jax.value_and_grad(loss, has_aux=True)(params), objective(
-            params, *inputs, train=False
-        )
+        trained = jax.value_and_grad(loss, has_aux=True)(params)
+        return trained, objective(params, *inputs, train=False)
 
     batch = jax.tree.map(lambda x: x.update(shape=x.shape[1:]), program.abstract_batch())
-    inputs = (
-        program.model.params,
-        program.model.statistics,
-        program.model.frozen,
-        batch,
-        np.int32(0),
-    )
+    inputs = model.params, model.statistics, model.frozen, batch, np.int32(0)
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), inputs)
     try:
         lowered = jax.jit(compute).lower(*shapes)
@@ -183,17 +174,13 @@ class Programs:
 
     def prepare(self, state: TrainState, rate: float) -> None:
         """Starts to compile for its own run, so that further runs can be built meanwhile."""
-        run = self._run
-        if (
-            run.program.is_small
-            and run.program.placement.platform == "cpu"
-            and _can_share_step(run.program)
-        ):
-            others = jax.device_put((run.program.model.frozen, _rate_and_seed(run.settings, rate)))
-            if step_loop.suits(run.program, run.data, self.step_one, state, *others):
+        run, program = self._run, self._run.program
+        if program.is_small and program.placement.platform == "cpu" and _can_share_step(program):
+            others = jax.device_put((program.model.frozen, _rate_and_seed(run.settings, rate)))
+            if step_loop.suits(program, run.data, self.step_one, state, *others):
                 self.loop.prepare(state, *others)
                 self._evaluation.prepare(
-                    state.params, state.statistics, run.program.node_weights(state)
+                    state.params, state.statistics, program.node_weights(state)
                 )
 
     def fits(self, count: int, state: TrainState, frozen: PyTree, own: Any) -> bool:
@@ -220,7 +207,6 @@ class Programs:
             return own
         shared = copy.copy(self._evaluation)
         shared.test_sets = own.test_sets
-        shared.batches = own.batches
         return shared
 
     @functools.cached_property

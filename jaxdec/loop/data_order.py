@@ -208,9 +208,6 @@ def _row_counter(run_data: RunData, sizes: Position) -> Callable[[int], tuple[in
 
 def _iid_parts(run_data: RunData, streams: int) -> list[np.ndarray]:
     assert run_data.dataset.train is not None
-    split = (
-        partition.reshuffled
-        if run_data.settings.config.data.partition == "reshuffled"
-        else partition.iid
-    )
+    is_reshuffled = run_data.settings.config.data.partition == "reshuffled"
+    split = partition.reshuffled if is_reshuffled else partition.iid
     return split(np.zeros(len(run_data.dataset.train), int), streams, run_data.settings.seed)

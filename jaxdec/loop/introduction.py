@@ -41,8 +41,8 @@ def lines(run_data: RunData) -> Iterator[str]:
     settings = run_data.settings
     examples = 0 if run_data.dataset.train is None else len(run_data.dataset.train)
     size = f", {examples:,} training examples" * bool(examples)
-    scored = ", evaluated on validation data" * bool(run_data.settings.config.data.validation_split)
-    yield f"task: {subject(run_data.settings.config)}{size}{scored}"
+    scored = ", evaluated on validation data" * bool(settings.config.data.validation_split)
+    yield f"task: {subject(settings.config)}{size}{scored}"
     yield f"optimizer: {_optimizer(settings)}"
     batch = f"{settings.batch_size:,} examples ({settings.node_batch_size:,} per node)"
     per_epoch = examples / settings.batch_size / settings.participation

@@ -77,11 +77,8 @@ class Lockstep:
         self.reporters, self.stepper, self.scope = reporters, stepper, scope
         self.step = self._start = reporters[0].step
         run = reporters[0].session.run
-        self._steps, self._placement, self._processes = (
-            run.settings.steps,
-            run.program.placement,
-            run.processes,
-        )
+        self._steps = run.settings.steps
+        self._placement, self._processes = run.program.placement, run.processes
         self._diverged: dict[int, TrainingDivergedError] = {}
         self._pending: tuple[Any, int] | None = None  # The latest call's result, and its steps.
         self._is_intact = True  # A call that fails may have deleted the states.

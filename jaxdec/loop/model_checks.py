@@ -17,19 +17,16 @@ def check(run: Run, folders: list[storage.Path]) -> None:
     """
 
     def saved() -> dict[str, Any] | None:
-        def read() -> dict[str, Any] | None:
-            for folder in folders:
-                if workdir.read_if_exists(folder / "config.json") is not None:
-                    config = workdir.read_config(folder, str(folder))
-                    return {name: config[name] for name in ("nodes", "engine", "learned_state")}
-            return None
-
-        return run.processes.on_first(read, ConfigError)
+        for folder in folders:
+            if workdir.read_if_exists(folder / "config.json") is not None:
+                config = workdir.read_config(folder, str(folder))
+                return {name: config[name] for name in ("nodes", "engine", "learned_state")}
+        return None
 
     objective, settings, dataset = run.program.objective, run.settings, run.data.dataset
     is_open = objective.learned and settings.config.learned_state is None
     if is_open and _has_several_nodes(settings.config):
-        before = saved()
+        before = run.processes.on_first(saved, ConfigError)
         # Only a run that began before this field existed has several nodes without it.
         if not (before and before["learned_state"] is None and _has_several_nodes(before)):
             names = [name.removesuffix(".value") for name in sorted(objective.learned)]
@@ -47,7 +44,7 @@ def check(run: Run, folders: list[storage.Path]) -> None:
             "the loss cannot tell it the mode; give the loss the argument train, and pass that on "
             "to the model if it has a mode"
         )
-    if problems and saved() is None:
+    if problems and run.processes.on_first(saved, ConfigError) is None:
         raise ConfigError(problems[0])
     for problem in problems:
         warn(problem)

@@ -129,9 +129,8 @@ def repetition(run_data: RunData) -> str | None:
         return None
     steps, sync = max(1, 3 * len(train) // settings.batch_size), settings.sync
     is_short = sync is not None and steps < sync.every + sync.delay
+    remedy = f"steps={steps}" + " and local_steps=None" * is_short
     return (
         f"the {settings.steps:,} steps pass {passes:,.0f} times over the {len(train):,} rows, "
-        f"which the model may learn by heart; add records, or take 3 passes with steps={steps}"
-        + " and local_steps=None"
-        * is_short
+        f"which the model may learn by heart; add records, or take 3 passes with {remedy}"
     )

@@ -1,5 +1,6 @@
 """A multilayer perceptron."""
 
+import math
 from collections.abc import Sequence
 
 import jax
@@ -25,7 +26,7 @@ class Mlp(nnx.Module):
         if not all(isinstance(width, int) and width > 0 for width in hidden):
             raise ValueError(f"model.hidden={hidden} must hold widths that are positive integers")
         widths = [*hidden, classes]
-        inputs = [_size(input_shape), *hidden]
+        inputs = [math.prod(input_shape), *hidden]
         self.layers = nnx.List(
             [nnx.Linear(i, o, rngs=rngs) for i, o in zip(inputs, widths, strict=True)]
         )
@@ -35,10 +36,3 @@ class Mlp(nnx.Module):
         for layer in self.layers[:-1]:
             x = nnx.relu(layer(x))
         return self.layers[-1](x)
-
-
-def _size(shape: Sequence[int]) -> int:
-    size = 1
-    for side in shape:
-        size *= side
-    return size

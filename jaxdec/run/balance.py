@@ -47,7 +47,7 @@ def with_given_shares(run: Run) -> Run:
         raise ConfigError(f"{named} must be {MEASURED!r}, None, or counts of at least 1")
     if obstacle := _obstacle(run):
         raise ConfigError(f"{named} cannot be combined with {obstacle}; set it to None")
-    if _is_measured(run.settings):
+    if _is_measured(settings):
         return run
     total = settings.nodes * settings.accumulate
     if (len(counts), sum(counts)) != (settings.nodes, total):
@@ -66,7 +66,7 @@ def with_measured_shares(run: Run) -> Run:
     """
     settings, is_first = run.settings, run.processes.is_first
     is_simulated = settings.traits.is_one_program and settings.lift == "simulate"
-    if not _is_measured(run.settings) or is_simulated or settings.nodes == 1:
+    if not _is_measured(settings) or is_simulated or settings.nodes == 1:
         return run
     if obstacle := _obstacle(run) or (
         settings.nodes_per_device > 1 and "nodes that share a device"
@@ -186,7 +186,6 @@ def _obstacle(run: Run) -> str | None:
 def _with_counts(run: Run, counts: Sequence[int]) -> Run:
     if len(set(counts)) == 1:
         return run
-    gossip = dataclasses.replace(
-        run.program.gossip, parts=1
-    )  # No transfer can start inside the loop.
+    # No transfer can start inside the loop.
+    gossip = dataclasses.replace(run.program.gossip, parts=1)
     return run.with_program(shares=Shares(tuple(map(int, counts))), gossip=gossip)

@@ -29,10 +29,7 @@ from jaxdec.models.node_mesh import has_stacked
 from jaxdec.models.pure import Pure, with_master_weights
 from jaxdec.models.sharding import Annotation
 from jaxdec.run import balance, device_memory, model_needs, node_starts, precision
-from jaxdec.run.initialization import (
-    frozen_initializer,
-    initializes_infinite,
-)
+from jaxdec.run.initialization import frozen_initializer, initializes_infinite
 from jaxdec.run.optimizer import calling, hierarchy, muon_run
 from jaxdec.run.optimizer.algorithm import Algorithm, Factory
 from jaxdec.run.processes import JAX_PROCESSES, Processes
@@ -183,12 +180,8 @@ def build(
     if trains and placement.platform == "cpu":
         _check_host_memory(run.program)
     _check(run, checks_memory=checks_memory)
-    if (
-        trains
-        and not defers
-        and placement.platform != "cpu"
-        and device_memory.weights_fit(run.program)
-    ):
+    has_weights = trains and not defers
+    if has_weights and placement.platform != "cpu" and device_memory.weights_fit(run.program):
         # The step, the evaluation and the result then share one copy.
         return run.with_frozen(Placement(1).replicate(run.program.model.frozen))
     return _with_placed_frozen(run, frozen_specs) if defers and not abstract else run
@@ -307,20 +300,15 @@ def _check_host_memory(program: Program) -> None:
 
 def _check(run: Run, *, checks_memory: bool) -> None:
     """Checks what needs the whole run, before a workdir is created."""
-    settings = run.settings
+    settings, program = run.settings, run.program
     if settings.graph_is_data or settings.has_masses:
         run.traffic.mean_bytes_sent()  # This reads and checks all graphs.
-    precision.warn_of_dtype(run.program.objective, run.program.placement.device)
+    precision.warn_of_dtype(program.objective, program.placement.device)
     # The engine of one program checks the memory, once all processes have built the same run.
-    is_later = settings.traits.is_one_program and (
-        run.program.origin is None or jax.process_count() > 1
-    )
-    if (
-        checks_memory
-        and not is_later
-        and (run.program.origin or not device_memory.is_tiny(run.program))
-    ):
-        device_memory.check(run.program)
+    is_pretrained = program.origin is not None
+    is_later = settings.traits.is_one_program and (not is_pretrained or jax.process_count() > 1)
+    if checks_memory and not is_later and (is_pretrained or not device_memory.is_tiny(program)):
+        device_memory.check(program)
 
 
 def _with_placed_frozen(run: Run, specs: PyTree) -> Run:
@@ -508,36 +496,23 @@ def _first_batch(
 
 
 def _place(settings: Settings, devices: Sequence[jax.Device] | None) -> Placement:
-    placement = _assign_devices(settings, devices)
-    return dataclasses.replace(placement, disable_passes=settings.disable_passes)
-
-
-def _assign_devices(settings: Settings, devices: Sequence[jax.Device] | None) -> Placement:
-    if (
-        settings.is_one_node
-        and not settings.traits.has_workers
-        and settings.mesh.devices_per_node > 1
-    ):
-        sizes = settings.mesh
+    sizes = settings.mesh
+    place = functools.partial(Placement, disable_passes=settings.disable_passes)
+    if settings.is_one_node and not settings.traits.has_workers and sizes.devices_per_node > 1:
         if sizes.devices_per_node > jax.local_device_count():
             raise ConfigError(
                 f"config.mesh.data={sizes.data} × config.mesh.model={sizes.model} devices are "
                 f"needed per process, but found {jax.local_device_count()}; lower these two "
                 f"fields, or on CPU set JAX_NUM_CPU_DEVICES={sizes.devices_per_node}"
             )
-        mesh = nodes.make_mesh(1, 1, sizes.data, sizes.model)
-        placement = Placement(1, mesh, sizes.batch_axes)
+        placement = place(1, nodes.make_mesh(1, 1, sizes.data, sizes.model), sizes.batch_axes)
     elif settings.lift == "simulate":
-        placement = Placement(
-            1 if settings.is_one_node else settings.nodes, vmapped=settings.vmapped
-        )
+        placement = place(1 if settings.is_one_node else settings.nodes, vmapped=settings.vmapped)
         options = communication.single_device_options(settings, placement.platform)
         return dataclasses.replace(placement, compiler_options=options)
     else:
-        mesh = nodes.make_mesh(**settings.mesh.sizes, devices=devices)
-        placement = Placement(
-            settings.nodes, mesh, settings.mesh.batch_axes, vmapped=settings.vmapped
-        )
+        mesh = nodes.make_mesh(**sizes.sizes, devices=devices)
+        placement = place(settings.nodes, mesh, sizes.batch_axes, vmapped=settings.vmapped)
     options = communication.compiler_options(settings, placement.platform)
     placement = dataclasses.replace(placement, compiler_options=options)
     if settings.compiler_options is not None:

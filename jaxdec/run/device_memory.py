@@ -22,7 +22,7 @@ from jaxdec.errors import ConfigError, warn
 from jaxdec.gossip import references
 from jaxdec.run import peer_step, precision
 from jaxdec.run.gradient import make_gradient
-from jaxdec.run.program import Program
+from jaxdec.run.program import Program, weight_bytes
 from jaxdec.run.run import Run
 from jaxdec.workdir.state import state_shapes
 from jaxdec.xla import cache, internals
@@ -84,11 +84,8 @@ def needed(program: Program) -> int:
     gradient = jax.jit(make_gradient(program.objective, accumulate=settings.accumulate))
     compiled = gradient.lower(*arrays, batch, jax.random.key(0)).compile()
     # Asynchronous workers keep the optimizer state in host memory.
-    state = (
-        ()
-        if settings.traits.has_workers
-        else state_shapes(program.tx, model.params, program.gossip)
-    )
+    has_workers = settings.traits.has_workers
+    state = () if has_workers else state_shapes(program.tx, model.params, program.gossip)
     return (peak(buffers(compiled)) + tree_bytes(state)) // settings.mesh.devices_per_node
 
 
@@ -124,16 +121,13 @@ def _compile_once(steps: list[jax.stages.Lowered]) -> None:
 
 def is_tiny(program: Program) -> bool:
     """Returns whether a run needs no `check`, whose compilation would slow down a sweep."""
-    inputs = program.placement.n * program.model.bytes + tree_bytes(program.model.frozen)
-    inputs += tree_bytes(program.abstract_batch())
+    inputs = weight_bytes(program.model, program.placement.n) + tree_bytes(program.abstract_batch())
     return inputs < _TINY * (limit() or math.inf)
 
 
 def weights_fit(program: Program) -> bool:
     """Returns whether a device can hold its share of the weights. This compiles nothing."""
-    size = program.placement.nodes_per_device * program.model.bytes + tree_bytes(
-        program.model.frozen
-    )
+    size = weight_bytes(program.model, program.placement.nodes_per_device)
     return size / program.model_shards <= (_card_beyond_pool() or limit() or math.inf)
 
 
@@ -180,24 +174,17 @@ def check(
     if size <= most:
         raise ConfigError(f"{problem}; set {variable}")
     if program.origin is None:
-        remedies = [
-            "a larger accumulate",
-            "a smaller batch_size",
-            *["fewer nodes"] * _shares_device(program),
-            *["vmapped=False"]
-            * (_shares_device(program) and program.settings.vmapped is not False),
-        ]
-        if (
-            program.settings.has_references
-            and (count := references.plan(program.topology).slots) > 1
-        ):
+        settings, remedies = program.settings, ["a larger accumulate", "a smaller batch_size"]
+        if _shares_device(program):
+            remedies += ["fewer nodes", *["vmapped=False"] * (settings.vmapped is not False)]
+        if settings.has_references and (count := references.plan(program.topology).slots) > 1:
             remedies.append(
                 f"a graph with fewer than {count} neighbours (each costs a copy of the model)"
             )
-        remedies += ["gossip_momentum=None"] * (program.settings.gossip_momentum is not None)
-        if program.settings.model_name in ("gpt", "transformer"):
-            remedies += ["config.model.remat=True"] * (not program.settings.config.model.remat)
-        if engine_table.Feature.SHARDED_MODEL in program.settings.traits.features:
+        remedies += ["gossip_momentum=None"] * (settings.gossip_momentum is not None)
+        if settings.model_name in ("gpt", "transformer"):
+            remedies += ["config.model.remat=True"] * (not settings.config.model.remat)
+        if engine_table.Feature.SHARDED_MODEL in settings.traits.features:
             remedies.append("mesh.model to shard the model")
         raise ConfigError(f"{problem}; try {', '.join(remedies)}, or a smaller model")
     # The processes of one program compile together, and might not agree on when to stop.
@@ -239,13 +226,12 @@ def _half_dtype(program: Program) -> str:
 
 def _savings(program: Program) -> Iterator[dict[str, Any]]:
     """Yields changes to the config that save memory, beginning with those that cost the least."""
-    config, origin = program.settings.config, program.origin
+    settings = program.settings
+    config, origin = settings.config, program.origin
     assert origin is not None
     if not config.model.remat:
         yield {"model.remat": True}
-    if (
-        rows := program.settings.node_batch_size // program.settings.mesh.batch_shards
-    ) > config.accumulate:
+    if (rows := settings.node_batch_size // settings.mesh.batch_shards) > config.accumulate:
         yield {"accumulate": rows}
     if origin.dtype == "float32":
         yield {"model.dtype": _half_dtype(program)}
@@ -255,9 +241,9 @@ def _savings(program: Program) -> Iterator[dict[str, Any]]:
         yield {"model.quantize": "int8"}
     if origin.quantize != "nf4":
         yield {"model.quantize": "nf4"}
-    nodes = program.settings.nodes
+    nodes = settings.nodes
     while _shares_device(program) and (nodes := nodes // 2):
-        yield {"nodes": nodes, "batch_size": nodes * program.settings.node_batch_size}
+        yield {"nodes": nodes, "batch_size": nodes * settings.node_batch_size}
     context = config.data.context
     while (context := context // 2) >= _SHORTEST_ROW:
         yield {"data.context": context}

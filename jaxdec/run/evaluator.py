@@ -36,26 +36,19 @@ class Evaluator:
 
     def create(self) -> Evaluation:
         """Returns the evaluation of the run's test data."""
-        dataset = self.data.dataset
-        count = (
-            self.program.settings.recalibrate_batches
-            if jax.tree.leaves(self.program.model.statistics)
-            else 0
-        )
-        drawn = (
-            sources.drawn(self.data.node_batches(None, count), 0, self._test_budget)
-            if count
-            else ()
-        )
-        parts = self.program.settings.nodes * self.program.settings.accumulate
+        program, settings, dataset = self.program, self.program.settings, self.data.dataset
+        drawn: Iterable[Batch] = ()
+        if (count := settings.recalibrate_batches) and jax.tree.leaves(program.model.statistics):
+            drawn = sources.drawn(self.data.node_batches(None, count), 0, self._test_budget)
+        parts = settings.nodes * settings.accumulate
         # The rows of an iterator's batch may belong together, as pairs or the nodes of a graph do.
         joined = (pooled(batch, parts, mixes=self.data.has_random_access) for batch in drawn)
         batches: dict[str, Any] = {k: self._test_batches(x) for k, x in dataset.test_sets.items()}
-        for name, own in dataset.own_tests(self.program.own_nodes):
-            if most := self.program.settings.eval_examples:
+        for name, own in dataset.own_tests(program.own_nodes):
+            if most := settings.eval_examples:
                 own = [each and EvenlySpaced(each, most) for each in own]
             batches[name] = OwnTests(
-                own, self.program.placement, self.rows, self._microbatch, self._test_budget
+                own, program.placement, self.rows, self._microbatch, self._test_budget
             )
         return self._evaluation(batches, joined)
 
@@ -78,11 +71,9 @@ class Evaluator:
         """The number of test examples that a node evaluates at a time."""
         if self.like is not None:
             return self.like.rows
-        return self.program.settings.eval_batch or eval_batches.default_rows(
-            self.program.objective,
-            self._microbatch,
-            self._batch_shards,
-            self.program.placement.nodes_per_device,
+        program, replicas = self.program, self.program.placement.nodes_per_device
+        return program.settings.eval_batch or eval_batches.default_rows(
+            program.objective, self._microbatch, self._batch_shards, replicas
         )
 
     def final_scores(self, evaluation: Evaluation, state: TrainState) -> dict[str, Any]:
@@ -103,11 +94,9 @@ class Evaluator:
     @property
     def _microbatch(self) -> Batch:
         """The array shapes of one node's microbatch, or of its longest one if lengths vary."""
+        parts, batch = self.program.settings.accumulate, self.program.batches[-1]
         return jax.tree.map(
-            lambda x: jax.ShapeDtypeStruct(
-                (x.shape[0] // self.program.settings.accumulate, *x.shape[1:]), x.dtype
-            ),
-            self.program.batches[-1],
+            lambda x: jax.ShapeDtypeStruct((x.shape[0] // parts, *x.shape[1:]), x.dtype), batch
         )
 
     @property
@@ -126,22 +115,20 @@ class Evaluator:
     def _evaluation(
         self, batches: dict[str, Iterable[Batch]], recalibration: Iterable[Batch] = ()
     ) -> Evaluation:
-        make = self.program.processes.make_evaluation
-        node_metrics: NodeMetrics = "none" if self.program.settings.eval_nodes is False else "own"
-        if (
-            self.program.settings.eval_nodes is None
-            and self.program.settings.algorithm.keeps_nodes_equal
-        ):
+        program, settings = self.program, self.program.settings
+        make = program.processes.make_evaluation
+        node_metrics: NodeMetrics = "none" if settings.eval_nodes is False else "own"
+        if settings.eval_nodes is None and settings.algorithm.keeps_nodes_equal:
             node_metrics = "mean"
-        if make is Evaluation and self.program.is_small and node_metrics == "own":
+        if make is Evaluation and program.is_small and node_metrics == "own":
             make = SmallEvaluation
         return make(
-            self.program.mesh_objective,
-            self.program.placement,
+            program.mesh_objective,
+            program.placement,
             batches,
             recalibration,
-            specs=self.program.state_specs.params,
-            frozen_specs=self.program.frozen_specs,
+            specs=program.state_specs.params,
+            frozen_specs=program.frozen_specs,
             node_metrics=node_metrics,
-            microbatches=self.program.settings.nodes * self.program.settings.accumulate,
+            microbatches=settings.nodes * settings.accumulate,
         )

@@ -51,12 +51,10 @@ def needs_loss_scale(objective: Objective, batch: PyTree) -> bool:
 
 
 def with_loss_scale(objective: Objective, *, repeats: bool = True) -> Objective:
-    """Returns an objective that trains with a loss scale if it uses float16.
+    """Returns an objective that trains with a loss scale.
 
     Unless it `repeats` a microbatch after an overflow, that gradient is replaced by zeros.
     """
-    if not uses_float16(objective):
-        return objective
     pure = objective.pure._replace(bind=functools.partial(loss_scale.bind, objective.pure.bind))
     return dataclasses.replace(objective, pure=pure, scales_loss=True, repeats_overflows=repeats)
 

@@ -21,10 +21,7 @@ from jaxdec.models import sharding
 from jaxdec.models.gpt import Origin
 from jaxdec.models.pure import Pure
 from jaxdec.run import packed_state
-from jaxdec.run.initialization import (
-    frozen_initializer,
-    params_initializer,
-)
+from jaxdec.run.initialization import frozen_initializer, params_initializer
 from jaxdec.run.optimizer import clocks
 from jaxdec.run.optimizer.algorithm import Algorithm, averages_gradients
 from jaxdec.run.optimizer.given_rounds import GivenRounds
@@ -120,7 +117,7 @@ class Program:
         """The model and loss as a pure function, adapted to inputs that are sharded on a mesh."""
         return MeshObjective(
             **vars(self.objective),
-            gathers=self._is_fsdp,
+            gathers=self.gossip.specs is not None and self.settings.mesh.model_parallel == "fsdp",
             specs=self.gossip.specs,
             disable_passes=self.settings.disable_passes,
         )
@@ -327,9 +324,8 @@ class Program:
         """
         model, placement, lowered = self.model, self.placement, {}
         if model.initialize is not None:
-            lowered["parameters"] = params_initializer(
-                model, placement, self.state_specs.params
-            ).lower()
+            specs = self.state_specs.params
+            lowered["parameters"] = params_initializer(model, placement, specs).lower()
             if jax.tree.leaves(model.frozen):
                 lowered["frozen"] = frozen_initializer(model, placement, self.frozen_specs).lower()
         return lowered | {"optimizer": self._lifted_init.lower(self.abstract_state().params)}
@@ -357,10 +353,6 @@ class Program:
         They are not timed or profiled.
         """
         return max(len(self.phases), self.executables)
-
-    @property
-    def _is_fsdp(self) -> bool:
-        return self.gossip.specs is not None and self.settings.mesh.model_parallel == "fsdp"
 
     @functools.cached_property
     def state_specs(self) -> TrainState:

@@ -17,11 +17,12 @@ class Traffic:
     def bytes_sent(self, phase: int) -> float:
         """Returns the bytes that a node sends in one training step, averaged over nodes.
 
-        `phase` is the step's position in the repeating communication schedule.
+        `phase` is the step's position in the repeating communication schedule. In hierarchical
+        gossip, only the bytes between hosts count.
         """
-        return self.program.algorithm.bytes_sent(
-            self.program.gossip, self.program.model.params, phase
-        )
+        gossip, params = self.program.gossip, self.program.model.params
+        sent = self.program.algorithm.bytes_by_call(gossip, params, phase, np.array([phase]))
+        return float(sum(size for _, (size,) in sent))
 
     def mean_bytes_sent(self) -> float:
         """Returns the bytes that a node sends per step, averaged over nodes and steps."""
@@ -47,12 +48,7 @@ class Traffic:
     @functools.cached_property
     def bytes_by_step(self) -> list[tuple[int, float]]:
         """The phase of each step of a period, and the bytes that a node sends in that step."""
-        phases = (
-            range(self.program.topology.period)
-            if self.program.settings.is_bucketed
-            else self.program.phases
-        )
-        params = self.program.model.params
-        return self.program.algorithm.bytes_by_step(
-            self.program.gossip, params, phases, self.program.given_rounds
-        )
+        program = self.program
+        phases = range(program.topology.period) if program.settings.is_bucketed else program.phases
+        params = program.model.params
+        return program.algorithm.bytes_by_step(program.gossip, params, phases, program.given_rounds)

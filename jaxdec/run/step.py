@@ -163,10 +163,8 @@ def make_node_step(
             metrics.setdefault(WEIGHT, shares.count(axes) / accumulate)
         outputs = {f"train/{name}_nodes": x for name, x in metrics.items()}
         outputs["train/gradient_norm_nodes"] = _norm(grads)
-        params, statistics = (
-            optax.apply_updates(params, updates),
-            objective.toggled(statistics, node),
-        )
+        params = optax.apply_updates(params, updates)
+        statistics = objective.toggled(statistics, node)
         return TrainState(state.step + 1, params, statistics, opt_state), outputs
 
     return node_step

@@ -260,7 +260,7 @@ def test_the_default_test_batch_shrinks_to_the_training_microbatch(monkeypatch):
     assert make_run(Linen()).evaluator.rows == 1000
     monkeypatch.setattr(eval_batches, "SMALL_BYTES", 1000)
     run = make_run(Linen(), batch_size=32, accumulate=2)
-    assert [len(batch) for batch in run.evaluator.create().batches] == [8] * 5 + [2, 1]
+    assert [len(batch) for batch in run.evaluator.create().test_sets[""]] == [8] * 5 + [2, 1]
     step, *others = (
         each.compile().memory_analysis().temp_size_in_bytes
         for each in (run.program.lower(0), *run.evaluator.lower().values())

@@ -190,7 +190,7 @@ def _describe_inputs(config: ConfigDict) -> dict[str, Any]:
 
 def _describe_run(run: Run) -> dict[str, Any]:
     """Describes a built run by its model and batch shapes, and digests of its files and data."""
-    config, model = run.config, run.program.model
+    config, model, dataset = run.config, run.program.model, run.data.dataset
     digests = {
         field: digest[:8] for field, digest in serialization.digests(config.to_dict()).items()
     }
@@ -202,12 +202,9 @@ def _describe_run(run: Run) -> dict[str, Any]:
         "parameters": _shapes((model.params, model.statistics, model.frozen)),
         "batch": _shapes(run.program.abstract_batch()),
         "graphs": run.settings.graphs and run.settings.graphs.digest()[:8],
-        "data": {"train": _describe_split(run.data.dataset.train), "test": "none"}
-        | {
-            f"test {name}".strip(): _describe_split(x)
-            for name, x in run.data.dataset.test_sets.items()
-        }
-        | {"order of test sets": list(run.data.dataset.test_sets) or [""]},
+        "data": {"train": _describe_split(dataset.train), "test": "none"}
+        | {f"test {name}".strip(): _describe_split(x) for name, x in dataset.test_sets.items()}
+        | {"order of test sets": list(dataset.test_sets) or [""]},
     }
 
 

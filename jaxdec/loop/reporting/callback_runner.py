@@ -101,20 +101,16 @@ class CallbackRunner:
             By default, all processes of the run make it.
           nodes: Reads single nodes.
         """
-        is_alone = any_process is not None or self._program.processes.count == 1
-        program, any_process = (
-            self._program,
-            any_process or self._program.processes.any,
-        )
+        program = self._program
+        is_alone = any_process is not None or program.processes.count == 1
+        any_process = any_process or program.processes.any
         mean = functools.cache(lambda: jax.tree.map(to_host, mean_model()))
         if program.processes.count > 1:
             mean()  # It takes collectives, and a callback may ask for it on only one process.
 
         def model() -> Any:
-            return program.model.bind(
-                *shard_locally(mean(), program.model_shards),
-                program.model.frozen,
-            )
+            arrays = shard_locally(mean(), program.model_shards)
+            return program.model.bind(*arrays, program.model.frozen)
 
         self._history = history = self._history.updated(self._log.history)
         progress = Progress(step, history.values, model, nodes, history.reserved)
@@ -179,19 +175,15 @@ class CallbackRunner:
 
     def rescore_best(self, read: Callable[[storage.Path | None], best.Best | None]) -> None:
         """Evaluates the kept model again if its scores are outdated. See `inherit_best`."""
-        log, any_process = self._log, self._program.processes.any
+        log, settings, any_process = self._log, self._program.settings, self._program.processes.any
         if not any_process(any(OUTDATED in each for each in log.history)):
             return
         kept = read(self._folder)
-        if (
-            kept is None or kept.step == self._program.settings.steps
-        ):  # The run evaluates that step.
+        if kept is None or kept.step == settings.steps:  # The run evaluates that step.
             return
         if any_process(not log.has_evaluation(kept.step)):
             evaluation, stacked = self._evaluator.create(), self._stacked(kept)
-            if (
-                self._program.settings.recalibrate_batches
-            ):  # The scores are those of new statistics.
+            if settings.recalibrate_batches:  # The scores are those of new statistics.
                 mean = jax.tree.map(to_host, evaluation.mean_model(*stacked))
                 self._keep(best.Best(kept.step, array_names.named_leaves(mean)))
             self._record(kept.step, evaluation(*stacked, kept.step), log.history)

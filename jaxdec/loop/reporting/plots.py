@@ -147,8 +147,7 @@ def task_metrics(history: Sequence[Mapping[str, Any]]) -> list[str]:
 
 def plot_metric(history: Sequence[Mapping[str, Any]], name: str = "loss") -> Figure:
     """Plots a metric's training curves per node, their mean, and the mean model's test curve."""
-    figure = NotebookFigure(figsize=(6.4, 4), layout="constrained")
-    _draw_metric(figure.add_subplot(), history, name)
+    figure = _plot(_draw_metric, history, name)
     add_legend(figure)
     return figure
 
@@ -164,15 +163,16 @@ def _draw_metric(axes: Axes, history: Sequence[Mapping[str, Any]], name: str) ->
     if of_nodes := [record for record in tests if f"eval/{name}_nodes" in record]:
         _draw_nodes(axes, of_nodes, f"eval/{name}_nodes", MEAN, "test")
     if tests:
-        axes.plot(
-            [record["step"] for record in tests],
-            [record[f"eval/{name}"] for record in tests],
-            color=MEAN,
-            marker="o",
-            markersize=3,
-            label="test, mean model",
-        )
+        _draw_points(axes, tests, "step", f"eval/{name}", color=MEAN, label="test, mean model")
     label_axes(axes, "step", name, log=name.endswith("loss"))
+
+
+def _draw_points(
+    axes: Axes, records: Sequence[Mapping[str, Any]], x: str, y: str, **style: Any
+) -> None:
+    """Draws the records' metric `y` against their `x`, as a line with markers."""
+    xs, ys = ([record[name] for record in records] for name in (x, y))
+    axes.plot(xs, ys, marker="o", markersize=3, **style)
 
 
 def _draw_nodes(
@@ -196,26 +196,19 @@ def _draw_nodes(
 
 def plot_consensus(history: Sequence[Mapping[str, Any]]) -> Figure:
     """Plots the consensus distance against the step."""
-    figure = NotebookFigure(figsize=(6.4, 4), layout="constrained")
-    _draw_consensus(figure.add_subplot(), history)
-    return figure
+    return _plot(_draw_consensus, history)
 
 
 def _draw_consensus(axes: Axes, history: Sequence[Mapping[str, Any]]) -> None:
     records = [record for record in history if "consensus_distance" in record]
-    axes.plot(
-        [r["step"] for r in records],
-        [r["consensus_distance"] for r in records],
-        color=NODE,
-        marker="o",
-        markersize=3,
-    )
+    _draw_points(axes, records, "step", "consensus_distance", color=NODE)
     label_axes(axes, "step", "consensus distance", log=True)
 
 
-def _plot_logged(name: str, values: Mapping[int, float]) -> Figure:
+def _plot(draw: Callable[..., None], *args: Any) -> Figure:
+    """Returns a figure with one panel, which `draw(axes, *args)` fills."""
     figure = NotebookFigure(figsize=(6.4, 4), layout="constrained")
-    _draw_logged(figure.add_subplot(), name, values)
+    draw(figure.add_subplot(), *args)
     return figure
 
 
@@ -279,11 +272,8 @@ def plot_virtual_time(history: Sequence[dict[str, Any]]) -> Figure:
         ("train/loss", NODE, "train, mean over workers"),
         ("eval/loss", MEAN, "test, mean model"),
     ):
-        if not (records := [x for x in history if name in x and "virtual_seconds" in x]):
-            continue
-        seconds = [record["virtual_seconds"] for record in records]
-        losses = [record[name] for record in records]
-        axes.plot(seconds, losses, color=color, marker="o", markersize=3, label=label)
+        if records := [x for x in history if name in x and "virtual_seconds" in x]:
+            _draw_points(axes, records, "virtual_seconds", name, color=color, label=label)
     label_axes(axes, "virtual seconds", "loss", log=True)
     add_legend(figure)
     return figure
@@ -347,7 +337,7 @@ def save_run(
         save(folder, "loss_by_virtual_time", lambda: plot_virtual_time(history))
     for name, values in logged_by_callbacks(history).items():
         file_name = "logged_" + re.sub(r"[^\w.-]", "_", name)
-        save(folder, file_name, functools.partial(_plot_logged, name, values))
+        save(folder, file_name, functools.partial(_plot, _draw_logged, name, values))
     if any("peers" in record for record in history):
         save(folder, "members", lambda: plot_members(history))
     elif isinstance(topology, Topology):

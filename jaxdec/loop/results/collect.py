@@ -134,10 +134,11 @@ def _mean_model(evaluator: Evaluator, saved: StoredState | Relayed, arrays: PyTr
     each process reads only its own shards. Otherwise, a host computes the mean. `arrays` is a
     pytree of handles that read the saved arrays on demand.
     """
-    like = evaluator.program.abstract_state()
+    program = evaluator.program
+    like = program.abstract_state()
     models = {"params": like.params, "statistics": like.statistics}
     # Another job may open a finished elastic run.
-    sources = range(saved.nodes) if saved.nodes == evaluator.program.settings.nodes else None
+    sources = range(saved.nodes) if saved.nodes == program.settings.nodes else None
     if isinstance(saved, Relayed):
         stacked = saved.restore(models, sources)
         weights = transfer.hand_out(lambda _: saved.local.weights) if sources else None
@@ -146,9 +147,7 @@ def _mean_model(evaluator: Evaluator, saved: StoredState | Relayed, arrays: PyTr
             stacked, weights = saved.restore(models, sources), saved.weights
     else:
         params, statistics = jax.tree.map(mean_of, arrays)
-        params = evaluator.program.placement.replicate(
-            params, evaluator.program.gossip.specs or jax.P()
-        )
+        params = program.placement.replicate(params, program.gossip.specs or jax.P())
         return params, evaluator.create().recalibrate(params, statistics)
     return evaluator.create().mean_model(**stacked, weights=weights)
 

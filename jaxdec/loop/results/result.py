@@ -231,13 +231,12 @@ class Result:
         } | {"_frozen": read_to_host(self._frozen)}
 
     def __repr__(self) -> str:
-        scores = {
-            name: f"{value:.4g}"
+        scores = "".join(
+            f", {name} {value:.4g}"
             for name, value in self.summary.items()
             if name.startswith("eval/") and isinstance(value, float)
-        }
-        listed = ", ".join(f"{name} {value}" for name, value in scores.items())
-        return f"Result(step {self.summary['steps']}{', ' if listed else ''}{listed})"
+        )
+        return f"Result(step {self.summary['steps']}{scores})"
 
 
 def with_best(result: Result, kept: Best | None) -> Result:

@@ -100,9 +100,7 @@ class Conversion:
     def _initialized(self, state: TrainState, shardings: Named) -> dict[str, jax.Array]:
         """Returns the named arrays of a new optimizer state, without allocating its other ones."""
         params = state.params
-        if (
-            self.program.settings.sync is not None
-        ):  # The outer optimizer's parameters are its anchors.
+        if self.program.settings.sync is not None:  # The outer optimizer updates its anchors.
             anchors = (fragment.anchor for fragment in state.opt_state.fragments)
             params = jax.tree.map(
                 lambda *xs: next(x for x in xs[1:] if x is not None), params, *anchors
@@ -119,9 +117,8 @@ def for_resume(program: Program, nodes: int, like: TrainState | None = None) -> 
     """Returns the conversion of one of the run's own checkpoints, which has `nodes` nodes."""
     before = serialization.fields_of(program.settings.config) | {"nodes": nodes}
     saved = array_names.named_leaves(like or program.abstract_state())
-    return _Planner(program, before, saved, is_same_optimizer=program.settings.check_workdir).plan(
-        {}
-    )
+    planner = _Planner(program, before, saved, is_same_optimizer=program.settings.check_workdir)
+    return planner.plan({})
 
 
 def for_restore(

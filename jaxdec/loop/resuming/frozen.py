@@ -26,8 +26,6 @@ from jaxdec.workdir.stored_arrays import place
 with epy.lazy_imports():
     import orbax.checkpoint as ocp
 
-FOLDER = FROZEN
-
 
 def save(program: Program, folder: storage.Path) -> None:
     """Writes the frozen parameters to `folder`, the run's workdir.
@@ -38,7 +36,7 @@ def save(program: Program, folder: storage.Path) -> None:
     Raises:
       CheckpointError: The parameters cannot be written.
     """
-    path = storage.strict(folder / FOLDER)
+    path = storage.strict(folder / FROZEN)
     origin, has_any = program.origin, bool(jax.tree.leaves(program.model.frozen))
 
     def is_done() -> bool:
@@ -89,8 +87,8 @@ def read(like: PyTree, folder: storage.Path) -> PyTree:
     """Returns the frozen parameters saved in a workdir.
 
     Args:
-      like: A pytree with the structure that the result should have, or None to get nested dicts. If
-        no frozen parameters were saved, `like` itself is returned.
+      like: A pytree with the structure that the result should have. If no frozen parameters were
+        saved, `like` itself is returned.
       folder: The workdir.
 
     Where `like` has only shapes, the weights of a published model stay on disk.
@@ -101,14 +99,12 @@ def read(like: PyTree, folder: storage.Path) -> PyTree:
     saved = open_frozen(folder)
     if saved is None:
         return like
-    if like is None:
-        return jax.device_put(jax.tree.map(lambda x: x.read(), saved))
     arrays = array_names.named_leaves(saved)
 
     def restore(name: str, x: Any) -> Any:
         if name not in arrays or arrays[name].shape != array_names.stored_shape(x):
             raise CheckpointError(
-                f"{folder / FOLDER} has no {name} of shape {x.shape} among its frozen parameters; "
+                f"{folder / FROZEN} has no {name} of shape {x.shape} among its frozen parameters; "
                 "pass the same model and trainable= filter as the run that saved them"
             )
         stored = arrays[name]

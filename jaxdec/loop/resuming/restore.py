@@ -10,7 +10,6 @@ from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.config import serialization
 from jaxdec.config.factories import differences, make_schedule
-from jaxdec.config.settings import Settings
 from jaxdec.data import ranges
 from jaxdec.distributed import hosts
 from jaxdec.distributed.placement import Placement
@@ -179,22 +178,18 @@ def resumed_state(
 
     `like` is the state without the arrays that the checkpoint lacks, if it lacks any.
     """
-    sources, _ = source_nodes(nodes, program.settings.nodes, program.settings.restore_rule)
+    settings = program.settings
+    sources, how = source_nodes(nodes, settings.nodes, settings.restore_rule)
     converting = conversion.for_resume(program, nodes, like)
     state = converting.state(read, step, sources)
-    note("; ".join([describe_resume(program.settings, step, nodes), *converting.notes]))
+    line = f"continuing from the checkpoint of step {step}"
+    if nodes != settings.nodes:
+        line = (
+            f"elastic: resuming from step {step} with {settings.nodes} nodes instead of {nodes}, "
+            f"and batch_size={settings.batch_size}: {how}"
+        )
+    note("; ".join([line, *converting.notes]))
     return state
-
-
-def describe_resume(settings: Settings, step: int, nodes: int) -> str:
-    """Returns the log line for resuming a checkpoint that has `nodes` nodes."""
-    if nodes == settings.nodes:
-        return f"continuing from the checkpoint of step {step}"
-    _, how = source_nodes(nodes, settings.nodes, settings.restore_rule)
-    return (
-        f"elastic: resuming from step {step} with {settings.nodes} nodes instead of {nodes}, and "
-        f"batch_size={settings.batch_size}: {how}"
-    )
 
 
 def load_resized(

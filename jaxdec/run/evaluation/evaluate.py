@@ -64,7 +64,6 @@ class Evaluation:
         self._node_metrics = node_metrics
         self._placement, self._at_step = placement, objective.at_step
         self.test_sets = batches if isinstance(batches, Mapping) else {"": batches}
-        self.batches = self.test_sets.get("", ())
         self._recalibration = [rounds(x, microbatches, placement.n) for x in recalibration]
         self._model, self._specs, self._frozen_specs = objective.pure, specs, frozen_specs
 
@@ -92,12 +91,10 @@ class Evaluation:
         replicated = placement.replicated
         lift = functools.partial(placement.lift, donate_argnums=(), out_shardings=replicated)
         self._node_scores = lift(scores, in_axes=(0, 0, None, None, None))
-        self._mean_scores = lift(
-            isolated_scores if objective.spans_nodes else scores, in_axes=(None, None, None, 0, 0)
-        )
+        score = isolated_scores if objective.spans_nodes else scores
+        self._mean_scores = lift(score, in_axes=(None, None, None, 0, 0))
 
         def own_and_mean_scores(own: PyTree, mean: PyTree, *arguments: PyTree) -> Any:
-            score = isolated_scores if objective.spans_nodes else scores
             return score(*own, *arguments), score(*mean, *arguments)
 
         self._own_scores = functools.cache(

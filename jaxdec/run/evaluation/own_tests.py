@@ -41,9 +41,9 @@ class OwnTests:
         placement: Placement,
         rows: int,
         like: PyTree,
-        budget: prefetch.Budget | None = None,
+        budget: prefetch.Budget,
     ):
-        self._budget = budget or prefetch.Budget(bytes=prefetch.EVALUATION_BYTES)
+        self._budget = budget
         self._own, self._nodes, self._rows = own, placement.own, rows
         self._sizes = placement.gather_own(np.array([len(each or ()) for each in own]))
         firsts = [each.take(np.zeros(1, int)) for each in own if each]
@@ -106,7 +106,6 @@ def summary(sums: Sums) -> dict[str, np.ndarray]:
         found[name] = sums[name][1].sum() / sums[WEIGHT][1].sum()
         found[f"{name}_nodes"] = values
         found[f"{name}_node_mean"] = values[is_tested].mean()
-        found[f"{name}_worst_tenth"] = values[is_tested][
-            order[-math.ceil(len(order) / 10) :]
-        ].mean()
+        worst = order[-math.ceil(len(order) / 10) :]
+        found[f"{name}_worst_tenth"] = values[is_tested][worst].mean()
     return found

@@ -402,15 +402,6 @@ class Algorithm:
         traits = (self.traits(gossip, params, each) for each in set(self.pattern.phases))
         return self.evaluates_loss and any(each.has_control_flow for each in traits)
 
-    def bytes_sent(self, gossip: Gossip, params: PyTree, phase: int) -> float:
-        """Returns the bytes that a node sends in one training step, averaged over nodes.
-
-        `phase` is the step's position in the repeating communication schedule. In hierarchical
-        gossip, only the bytes between hosts count.
-        """
-        sent = self.bytes_by_call(gossip, params, phase, np.array([phase]))
-        return float(sum(size for _, (size,) in sent))
-
     def bytes_by_step(
         self,
         gossip: Gossip,

@@ -182,11 +182,6 @@ def translate(search: Search, params: Any, sources: Texts, rows: int = 64) -> li
     return answers
 
 
-def evaluate(data: Translation, search: Search, params: Any, split: str = "test") -> float:
-    """Returns a model's BLEU score on the "valid" or "test" split."""
-    return bleu(translations(data, search, params, split), data.references[split])
-
-
 def translations(data: Translation, search: Search, params: Any, split: str = "test") -> list[str]:
     """Returns a model's translations of the "valid" or "test" split, as text."""
     sources = {"valid": data.valid, "test": data.test}[split].sources
