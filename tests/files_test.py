@@ -10,11 +10,13 @@ import tracemalloc
 
 import numpy as np
 import pyarrow
+import pyarrow.parquet
 import pytest
 
 from jaxdec import data, limits, storage
 from jaxdec import topology as topologies
 from jaxdec.config import serialization
+from jaxdec.data import record_readers
 from jaxdec.data.parallel_text import trans_de_en, translation
 from jaxdec.data.text import stdlib
 from jaxdec.data.vision import fashion_mnist_files
@@ -105,6 +107,22 @@ def test_long_and_deep_records_are_refused(tmp_path, monkeypatch):
     for read in (values, lambda x: list(text.lines(x))):
         with pytest.raises(data.DataError, match="line 50001 exceeds the limit of 50,000 char"):
             read(path)
+
+
+@pytest.mark.parametrize(
+    "cell",
+    [str, str.encode, lambda x: [{"content": x[:50]}, {"content": x[50:]}]],
+    ids=["text", "bytes", "messages"],
+)
+def test_a_long_parquet_cell_is_refused(cell, tmp_path, monkeypatch):
+    monkeypatch.setattr(limits, "RECORD", limits.RECORD._replace(most=100))
+    cells = [cell("a" * 100), None, cell("a" * 101)]
+    table = pyarrow.table({"id": [1, 2, 3], "title": ["ü" * 100] * 3, "text": cells})
+    pyarrow.parquet.write_table(table, path := tmp_path / "a.parquet")
+    records = record_readers.read(path, lambda names: "text" in names)
+    assert [next(records).fields["text"] for _ in range(2)] == cells[:2]
+    with pytest.raises(data.DataError, match="row 3 exceeds the limit of 100 characters; split"):
+        next(records)
 
 
 def test_a_code_page_is_named_and_not_guessed(tmp_path, capsys):
