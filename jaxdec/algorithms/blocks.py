@@ -83,9 +83,8 @@ def stepped(
     init_fn: Callable[[optax.Params], Any],
     step_fn: Callable[..., tuple[optax.Updates, Any]],
     learning_rate: optax.ScalarOrSchedule,
-    explicit_phase: bool = False,
     *,
-    gossip: Gossip | None = None,
+    gossip: Gossip,
 ) -> optax.GradientTransformationExtraArgs:
     """Builds an optax transform from an algorithm's step function.
 
@@ -98,15 +97,12 @@ def stepped(
       step_fn: Maps (gradients, state, parameters, learning rate, step number, PRNG key) to
         (updates, state).
       learning_rate: The learning rate γ, a number or an optax schedule.
-      explicit_phase: Matters only if the transform is wrapped in `optax.MultiSteps`. Normally, the
-        step number passed as `update(..., phase=...)` selects the mixing matrix. A wrapped
-        transform uses its own step count instead, unless `explicit_phase` is True.
-      gossip: The operator that `step_fn` calls. It supplies `explicit_phase` and the safeguards.
+      gossip: The operator that `step_fn` calls, which supplies the safeguards. Normally, the step
+        number passed as `update(..., phase=...)` selects the mixing matrix. Inside
+        `optax.MultiSteps`, the transform's own step count does, unless `gossip.explicit_phase`.
     """
-    if gossip is not None:
-        gossip.check_graph()
-        explicit_phase = gossip.explicit_phase
-        step_fn = keep_overflow(step_fn, gossip)
+    gossip.check_graph()
+    step_fn = keep_overflow(step_fn, gossip)
 
     def init(params: optax.Params) -> SteppedState:
         return SteppedState(jnp.zeros([], jnp.int32), init_fn(params))
@@ -122,7 +118,9 @@ def stepped(
     ) -> tuple[optax.Updates, SteppedState]:
         del extra
         need_params(name, params)
-        if phase is None or (not explicit_phase and stack_inspection.completed_steps() is not None):
+        if phase is None or (
+            not gossip.explicit_phase and stack_inspection.completed_steps() is not None
+        ):
             phase = common_step(gossip, state.steps)
         updates = jax.tree.map(lambda g, x: jnp.asarray(g, jnp.result_type(x)), updates, params)
         rate = learning_rate(state.steps) if callable(learning_rate) else learning_rate
@@ -132,14 +130,14 @@ def stepped(
     return optax.GradientTransformationExtraArgs(init, update)
 
 
-def common_step(gossip: Gossip | None, count: jax.Array) -> int | jax.Array:
+def common_step(gossip: Gossip, count: jax.Array) -> int | jax.Array:
     """Returns a step number on which all nodes agree, given this node's `count` of updates.
 
     The count of a node that has discarded an update lags behind.
     """
     if isinstance(gossip, stacked.Stacked):
         return gossip.phase
-    if gossip is None or not gossip.safeguards or len(gossip.topology.distinct_phases) == 1:
+    if not gossip.safeguards or len(gossip.topology.distinct_phases) == 1:
         return replicated.assume_equal(count)
     return replicated.largest(count, gossip.axes)
 
@@ -188,18 +186,9 @@ def compressor(
             "its own compressor; set wire_dtype=None, and use compressor='int8' to quantize "
             "them"
         )
-    need_flat(algorithm, gossip)
+    gossip._check_flat(algorithm)
     need_node_axis(algorithm, gossip)
     return wire.compressor(name, keep)
-
-
-def need_flat(algorithm: str, gossip: Gossip) -> None:
-    """Raises ValueError if `gossip` is hierarchical. `algorithm` names the caller."""
-    if gossip.local_axis is not None:
-        raise ValueError(
-            f"local_axis={gossip.local_axis!r} is set, but {algorithm} does not support "
-            "hierarchical gossip; set local_axis=None (config.mesh.local=1)"
-        )
 
 
 def need_node_axis(algorithm: str, gossip: Gossip) -> None:
@@ -216,6 +205,11 @@ def gradient_barrier(gradients: PyTree) -> PyTree:
     pass.
     """
     return jax.lax.optimization_barrier(gradients)
+
+
+def wide_zeros(params: optax.Params) -> optax.Updates:
+    """Returns zeros like the parameters, in float32 or wider."""
+    return jax.tree.map(lambda x: jnp.zeros_like(x, wire.sum_dtype(jnp.result_type(x))), params)
 
 
 def scale(factor: float | jax.Array, tree: PyTree) -> PyTree:

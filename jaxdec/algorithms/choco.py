@@ -3,11 +3,10 @@
 from typing import NamedTuple
 
 import jax
-import jax.numpy as jnp
 import optax
 
 from jaxdec.algorithms import blocks
-from jaxdec.gossip import Gossip, wire
+from jaxdec.gossip import Gossip
 
 
 class ChocoState(NamedTuple):
@@ -86,7 +85,7 @@ def choco(
         )
 
     def init_fn(params: optax.Params) -> ChocoState:
-        zeros = jax.tree.map(lambda x: jnp.zeros_like(x, wire.sum_dtype(x.dtype)), params)
+        zeros = blocks.wide_zeros(params)
         return ChocoState(zeros, zeros)
 
     def send_changes(

@@ -210,7 +210,9 @@ def dmsgd(
       >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
       [1. 1.]
     """
-    return _momentum_sgd(gossip, learning_rate, "atc", momentum, weight_decay, clip_norm, decay)
+    blocks.check_momentum(momentum=momentum)
+    core = decentralize(optax.sgd(learning_rate, momentum), gossip, "atc")
+    return blocks.prepared(core, weight_decay, clip_norm, decay)
 
 
 def awc_dmsgd(
@@ -251,18 +253,6 @@ def awc_dmsgd(
       >>> print(jaxdec.nodes.simulate(step)(jnp.array([1.0, 3.0])))
       [1.5 0.5]
     """
-    return _momentum_sgd(gossip, learning_rate, "awc", momentum, weight_decay, clip_norm, decay)
-
-
-def _momentum_sgd(
-    gossip: Gossip,
-    learning_rate: optax.ScalarOrSchedule,
-    order: blocks.Order,
-    momentum: float,
-    weight_decay: float,
-    clip_norm: float | None,
-    decay: blocks.Decay,
-) -> optax.GradientTransformationExtraArgs:
     blocks.check_momentum(momentum=momentum)
-    core = decentralize(optax.sgd(learning_rate, momentum), gossip, order)
+    core = decentralize(optax.sgd(learning_rate, momentum), gossip, "awc")
     return blocks.prepared(core, weight_decay, clip_norm, decay)

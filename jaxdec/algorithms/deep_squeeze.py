@@ -3,11 +3,10 @@
 from typing import NamedTuple
 
 import jax
-import jax.numpy as jnp
 import optax
 
 from jaxdec.algorithms import blocks
-from jaxdec.gossip import Gossip, wire
+from jaxdec.gossip import Gossip
 
 
 class DeepSqueezeState(NamedTuple):
@@ -66,9 +65,7 @@ def deep_squeeze(
     form = blocks.compressor("deep_squeeze", gossip, consensus_rate, compressor, keep)
 
     def init_fn(params: optax.Params) -> DeepSqueezeState:
-        return DeepSqueezeState(
-            jax.tree.map(lambda x: jnp.zeros_like(x, wire.sum_dtype(x.dtype)), params)
-        )
+        return DeepSqueezeState(blocks.wide_zeros(params))
 
     def step_fn(
         updates: optax.Updates,

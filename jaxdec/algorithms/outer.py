@@ -16,7 +16,7 @@ import optax
 from jaxdec.algorithms import blocks, linear, stability
 from jaxdec.algorithms.decentralize import combined
 from jaxdec.algorithms.table import Row
-from jaxdec.gossip import Gossip, packing, sparse, wire
+from jaxdec.gossip import Gossip, packing, sparse
 from jaxdec.gossip.buffers import Mixer
 from jaxdec.gossip.gossip import ALLOW
 
@@ -102,7 +102,7 @@ def diloco(
 
     def init_fn(params: optax.Params) -> optax.OptState:
         # The momentum has the same path as in `nesterov`, so that checkpoints convert.
-        return (*sgd.init(params), RoundingState(_wide_zeros(params)))
+        return (*sgd.init(params), RoundingState(blocks.wide_zeros(params)))
 
     def update_fn(
         gradient: optax.Updates,
@@ -119,10 +119,6 @@ def diloco(
         return updates, (*new, RoundingState(error))
 
     return optax.GradientTransformationExtraArgs(init_fn, blocks.keep_overflow(update_fn, gossip))
-
-
-def _wide_zeros(params: optax.Params) -> optax.Updates:
-    return jax.tree.map(lambda x: jnp.zeros_like(x, wire.sum_dtype(jnp.result_type(x))), params)
 
 
 def _check_rate(gossip: Gossip, rate: optax.ScalarOrSchedule, momentum: float) -> None:
@@ -204,12 +200,12 @@ def sparseloco(
             f"wire_dtype={gossip.wire_dtype!r} is set, but sparseloco sends 2-bit values; set "
             "wire_dtype=None"
         )
-    blocks.need_flat("sparseloco", gossip)
+    gossip._check_flat("sparseloco")
     blocks.need_node_axis("sparseloco", gossip)
     codec = sparse.Codec(keep)
 
     def init_fn(params: optax.Params) -> SparseLocoState:
-        return SparseLocoState(_wide_zeros(params))
+        return SparseLocoState(blocks.wide_zeros(params))
 
     def step_fn(
         gradient: optax.Updates,
