@@ -75,21 +75,3 @@ class Compute:
             if shared:
                 z = own * z + shared * rng.standard_normal(draws)
             yield self.seconds(z)
-
-    def slowest(self, nodes: int) -> float:
-        """Returns the expected time that the slowest of `nodes` nodes takes to compute a gradient.
-
-        The expectation is computed by numerical integration.
-
-        >>> round(Compute(1.0, 1.0, "exponential").slowest(4), 2)  # 1 + 1/2 + 1/3 + 1/4
-        2.08
-        """
-        if not self.std:
-            return self.mean
-        own, common = np.linspace(-8.0, 8.0, 2001), np.linspace(-8.0, 8.0, 101)
-        # Probability masses of the largest independent component, and of the shared component.
-        largest, shared = np.diff(special.ndtr(own) ** nodes), np.diff(special.ndtr(common))
-        own, common = (own[1:] + own[:-1]) / 2, (common[1:] + common[:-1]) / 2
-        rho = self.correlation
-        x = self.seconds((1 - rho) ** 0.5 * own + rho**0.5 * common[:, np.newaxis])
-        return float(shared @ x @ largest)

@@ -232,9 +232,7 @@ class Round:
         if not self._exchanges:
             return ready
         if meets:
-            ready = np.maximum.reduce(
-                [ready, *(each.of_targets(ready) for each in self._exchanges)]
-            )
+            ready = np.maximum.reduce([ready, *(ready[each.target] for each in self._exchanges)])
         network, inside = self._network, ready
         if self._sent[0].any():
             inside = ready + self._sent[0] * network.within.seconds(self._size)
@@ -327,10 +325,3 @@ class _Exchange(NamedTuple):
         target = everyone.copy()
         target[sources[receives]] = everyone[receives]
         return cls(sources, receives, hosts[sources] == hosts, target)
-
-    def of_targets(self, ready: np.ndarray) -> np.ndarray:
-        """Returns, for each node, the time at which the receiver of its message is ready.
-
-        `ready[i]` is the time at which node i is ready.
-        """
-        return ready[self.target]

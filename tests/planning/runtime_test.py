@@ -31,7 +31,7 @@ from jaxdec.runtime_model.model import OVERLAPS, Work, ends, step_seconds
 from jaxdec.runtime_model.network import Link, Network, Round
 from jaxdec.tools import calibrate
 from tests import ROOT
-from tests.references.step_time import least_seconds
+from tests.references.step_time import least_seconds, slowest_seconds
 from tests.support import runs
 from tests.support.profiles import planned, written
 
@@ -193,7 +193,7 @@ def test_distributions_have_their_mean_deviation_and_correlation(distribution, c
     np.testing.assert_allclose(drawn.std(), 0.4, rtol=2e-2)
     found = np.corrcoef(drawn)[0, 1:]
     np.testing.assert_allclose(found, correlation, atol=0.06)  # the parameter applies to z
-    np.testing.assert_allclose(drawn.max(axis=0).mean(), compute.slowest(4), rtol=5e-3)
+    np.testing.assert_allclose(drawn.max(axis=0).mean(), slowest_seconds(compute, 4), rtol=5e-3)
 
 
 def test_hierarchical_gossip_sends_one_model_per_host():

@@ -1,7 +1,9 @@
 """A lower bound on the time of a step, in closed form, to test the runtime model."""
 
 import numpy as np
+from scipy import special
 
+from jaxdec.runtime_model.compute import Compute
 from jaxdec.runtime_model.model import Work
 from jaxdec.runtime_model.network import Network
 from jaxdec.topology import Topology
@@ -40,7 +42,7 @@ def least_seconds(work: Work, network: Network, topology: Topology, overlap: str
     if overlap == "step":
         takes = np.maximum(work.compute.mean, busy)
         return float(takes.mean(axis=0).max()) + work.update
-    slowest = work.compute.slowest(topology.n)
+    slowest = slowest_seconds(work.compute, topology.n)
     x = np.array([[slowest if topology.is_mean(phase) else work.compute.mean] for phase in phases])
     match overlap:
         case "backward":
@@ -49,3 +51,19 @@ def least_seconds(work: Work, network: Network, topology: Topology, overlap: str
         case _:  # the least busy node does not wait for other nodes to finish sending
             takes = x + busy.min(axis=1, keepdims=True)
     return float(takes.mean(axis=0).max()) + work.update
+
+
+def slowest_seconds(compute: Compute, nodes: int) -> float:
+    """Returns the expected time that the slowest of `nodes` nodes takes to compute a gradient.
+
+    The expectation is computed by numerical integration.
+    """
+    if not compute.std:
+        return compute.mean
+    own, common = np.linspace(-8.0, 8.0, 2001), np.linspace(-8.0, 8.0, 101)
+    # Probability masses of the largest independent component, and of the shared component.
+    largest, shared = np.diff(special.ndtr(own) ** nodes), np.diff(special.ndtr(common))
+    own, common = (own[1:] + own[:-1]) / 2, (common[1:] + common[:-1]) / 2
+    rho = compute.correlation
+    x = compute.seconds((1 - rho) ** 0.5 * own + rho**0.5 * common[:, np.newaxis])
+    return float(shared @ x @ largest)
