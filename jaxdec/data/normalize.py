@@ -240,12 +240,3 @@ def leading_sizes(batch: PyTree) -> list[int]:
 def format_shapes(batch: PyTree) -> str:
     """Returns the names and shapes of a batch's arrays, for error messages."""
     return ", ".join(f"{path or 'arrays'} {x.shape}" for path, x in named_arrays(batch).items())
-
-
-def numeric(example: Any) -> PyTree:
-    """Converts an example or a batch to NumPy arrays, and drops its text columns.
-
-    >>> numeric({"image": [[1, 2]], "file_name": "a.png"})
-    {'image': array([[1, 2]])}
-    """
-    return Normalizer().example(example, "example")

@@ -20,7 +20,7 @@ from jaxdec.data.chats.chat_tokenizer import Tokens
 from jaxdec.data.dataset import ArrayExamples, Batch, Dataset
 from jaxdec.data.parallel_text.sentence_pairs import END, SentencePairs, Texts
 from jaxdec.data.parallel_text.translation import LONGEST, Translation
-from jaxdec.data.placeholders import OUTLINES, Outline, PackedOutline, PairsOutline
+from jaxdec.data.placeholders import Outline, PackedOutline, PairsOutline
 from jaxdec.data.vision.images import ImageExamples
 from jaxdec.errors import DataError
 
@@ -49,24 +49,20 @@ def is_replacing() -> bool:
 
 
 def is_synthetic(examples: Any) -> bool:
-    """Returns whether `examples` are a training split that `load` made, or a subset of one."""
+    """Returns whether `examples` are a training split that `like` made, or a subset of one."""
     return getattr(examples, "report", None) == REPORT
 
 
-def load(name: str, **fields: Any) -> Dataset:
-    """Returns random data like the dataset `name` with the options `fields`, the same each time.
+def like(outline: Outline | PairsOutline | PackedOutline, **fields: Any) -> Dataset:
+    """Returns random data like an outline with the options `fields`, the same each time.
 
     Raises:
       DataError: A size is missing or invalid.
 
-    >>> load("tokens", vocabulary=50, context=8).train.take(np.arange(2))["inputs"].shape
+    >>> from jaxdec.data.placeholders import OUTLINES
+    >>> like(OUTLINES["tokens"], vocabulary=50, context=8).train.take(np.arange(2))["inputs"].shape
     (2, 8)
     """
-    return like(OUTLINES[name], **fields)
-
-
-def like(outline: Outline | PairsOutline | PackedOutline, **fields: Any) -> Dataset:
-    """Returns random data with the shapes and sizes of an outline. See `load`."""
     for field in ("context", "vocabulary", "crop"):
         if fields.get(field, 1) < 1:
             raise DataError(f"data.{field}={fields[field]} must be at least 1")

@@ -10,7 +10,7 @@ from jaxdec.data import huggingface
 from jaxdec.data.chats.chat_template import ChatTemplate
 from jaxdec.data.chats.chat_tokenizer import ChatTokenizer
 from tests.support import tiny_llama
-from tests.support.chat_rows import examples, load, only
+from tests.support.chat_rows import chat_tokens, examples, load, only, plain_tokens
 from tests.support.chat_templates import (
     CALLED,
     CASES,
@@ -191,7 +191,7 @@ def test_side_files_count_only_beside_a_config_of_the_older_kind(has_decoder, en
     (tmp_path / "special_tokens_map.json").write_text('{"eos_token": {"content": "<new>"}}')
     (tmp_path / "added_tokens.json").write_text('{"<new>": 259, "<word>": 258}')
     tokenizer = ChatTokenizer(huggingface.resolve(folder))
-    ids = tokenizer.plain("", "<word>").ids
+    ids = plain_tokens(tokenizer, "<word>").ids
     assert (tokenizer.decode(ids), ids[0] == 258) == (f"<word>{end}", not has_decoder)
 
 
@@ -202,7 +202,7 @@ def test_sizes_and_offsets_give_the_same_mask(tmp_path):
     core.save(str(tmp_path / "tokenizer.json"))
     tokenizer = ChatTokenizer(huggingface.resolve(folder))
     for letter in ("é", "e\u0301"):
-        ids, is_learned = tokenizer.chat([user(letter * 3), answer(f"🍎{letter}a")] * 2)
+        ids, is_learned = chat_tokens(tokenizer, [user(letter * 3), answer(f"🍎{letter}a")] * 2)
         assert tokenizer.decode(ids[is_learned]) == f"🍎éa{END}" * 2
 
 
@@ -214,7 +214,7 @@ def test_the_begin_and_end_tokens_appear_once(text, tmp_path):
     )
     core.save(str(tmp_path / "tokenizer.json"))
     tokenizer = ChatTokenizer(huggingface.resolve(folder))
-    ids, is_learned = tokenizer.plain("", text)
+    ids, is_learned = plain_tokens(tokenizer, text)
     assert (tokenizer.decode(ids), is_learned[1:].all()) == (f"{START}a{END}", True)
 
 

@@ -370,7 +370,7 @@ def test_stdlib_is_the_same_each_time(sources, tmp_path):
     for folder in ("a", "b"):
         stdlib.prepare(tmp_path / folder, sources)
     first, again = (
-        (tmp_path / folder / stdlib.FOLDER / tokens.METADATA).read_text() for folder in ("a", "b")
+        (tmp_path / folder / stdlib.FOLDER / stdlib.METADATA).read_text() for folder in ("a", "b")
     )
     assert first == again
     about = json.loads(first)
@@ -422,7 +422,7 @@ def test_a_context_that_fits_no_file_is_named(context, sources, tmp_path):
         data.load("stdlib", tmp_path, context=context)
 
 
-@pytest.mark.parametrize("name", ["train.bin", "test.bin", tokens.METADATA])
+@pytest.mark.parametrize("name", ["train.bin", "test.bin", stdlib.METADATA])
 @pytest.mark.parametrize("spoil", [_truncate, _flip])
 def test_damaged_streams_say_to_prepare_again(name, spoil, sources, tmp_path):
     stdlib.prepare(tmp_path, sources)
@@ -485,12 +485,12 @@ def test_a_source_is_not_ignored_after_an_earlier_result(
 
 
 def test_interrupted_preparation_leaves_no_dataset(sources, tmp_path, monkeypatch):
-    def killed(folder, *args, **kwargs):
-        (folder / "train.bin").write_bytes(b"half")
+    def killed(path, files):
+        path.write_bytes(b"half")
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(tokens, "write", killed)
+        patch.setattr(stdlib, "_write", killed)
         with pytest.raises(KeyboardInterrupt):
             stdlib.prepare(tmp_path, sources)
     assert stdlib.splits(tmp_path) is None

@@ -18,6 +18,7 @@ from jaxdec.config import factories
 from jaxdec.data.indexed import Arrays, check_partition, examples
 from jaxdec.data.parallel_text.buckets import BucketedNodeBatches
 from jaxdec.data.parallel_text.sentence_pairs import SentencePairs, Texts
+from jaxdec.data.placeholders import OUTLINES
 from jaxdec.data.sources import UserData
 from jaxdec.errors import ConfigError
 from tests.support.row_uses import ROWS, count_uses
@@ -176,7 +177,7 @@ def test_fit_says_why_it_cannot_apply_a_partition():
 
 @pytest.mark.parametrize("name", ["digits", "cifar10", "stdlib", "trans_de_en"])
 def test_a_built_in_split_is_indexed_like_an_array(name):
-    dataset = data.load(name) if name == "digits" else data.synthetic.load(name)
+    dataset = data.load(name) if name == "digits" else data.synthetic.like(OUTLINES[name])
     for split in (dataset.train, data.EvenlySpaced(dataset.train, 20)):
         rows = np.arange(len(split))
         for index in (slice(1, 9, 3), slice(-2, None), [4, -1], rows % 1000 == 1, 3, np.int8(-1)):

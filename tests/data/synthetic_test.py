@@ -13,6 +13,7 @@ from jaxdec import data
 from jaxdec.config import factories, serialization, task
 from jaxdec.data import synthetic
 from jaxdec.data.parallel_text.sentence_pairs import END
+from jaxdec.data.placeholders import OUTLINES
 from jaxdec.errors import ConfigError
 from jaxdec.run.build import build
 from jaxdec.trainer.trainer import train_and_evaluate
@@ -35,14 +36,14 @@ def test_each_dataset_has_small_random_data_of_its_shapes(name, tmp_path):
         "conversations": {"files": "absent", "pretrained": tmp_path, "context": 64},
     }.get(name, {})
     tracemalloc.start()
-    dataset = synthetic.load(name, **fields)
+    dataset = synthetic.like(OUTLINES[name], **fields)
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak < 50e6
     assert synthetic.is_synthetic(dataset.train)
     some = np.array([0, len(dataset.train) - 1])
     batch = dataset.train.take(some)
-    np.testing.assert_equal(batch, synthetic.load(name, **fields).train.take(some))
+    np.testing.assert_equal(batch, synthetic.like(OUTLINES[name], **fields).train.take(some))
     assert all((x[0] != x[1]).any() for x in jax.tree.leaves(batch["inputs"]))
     assert batch["labels"].max() < dataset.classes
     expected = data.outline(name, **fields).train.take(np.arange(2))
@@ -51,12 +52,12 @@ def test_each_dataset_has_small_random_data_of_its_shapes(name, tmp_path):
 
 def test_rows_of_conversations_fit_the_model(tmp_path):
     (tmp_path / "config.json").write_text('{"vocab_size": 300, "max_position_embeddings": 64}')
-    dataset = synthetic.load("conversations", pretrained=tmp_path)
+    dataset = synthetic.like(OUTLINES["conversations"], pretrained=tmp_path)
     assert (dataset.input_shape, dataset.classes) == ((64,), 300)
 
 
 def test_references_are_the_text_of_the_targets():
-    dataset = synthetic.load("trans_de_en")
+    dataset = synthetic.like(OUTLINES["trans_de_en"])
     targets = [dataset.test.targets[i] for i in range(len(dataset.test))]
     assert all(np.flatnonzero(x == END).tolist() == [len(x) - 1] for x in targets)
     assert list(map(dataset.text, targets)) == dataset.references["test"]

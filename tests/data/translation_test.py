@@ -463,9 +463,10 @@ def test_each_step_has_one_of_few_shapes_that_holds_about_the_tokens():
         padded += batch["inputs"]["source"].size + batch["labels"].size
         assert (batch["labels"] == END).sum() == 2 * rows  # no text is cut
         seen.append(batches.bucket(step))
-    assert 1 - real / padded == pytest.approx(batches.padding, abs=0.02)
+    filled = batches.real_tokens / batches.padded_tokens
+    assert real / padded == pytest.approx(filled, abs=0.02)
     one = BucketedNodeBatches(pairs, parts, tokens=200, seed=0, steps=1, buckets=1)
-    assert batches.padding < one.padding - 0.1
+    assert filled > one.real_tokens / one.padded_tokens + 0.1
     assert seen != sorted(seen)
 
 

@@ -22,6 +22,7 @@ from jaxdec.models import from_pretrained, publish
 from jaxdec.models.gpt import Gpt, RopeScaling
 from tests import ROOT
 from tests.support import chat_templates, pretraining, runs, tiny_llama
+from tests.support.chat_rows import chat_tokens, plain_tokens
 
 pytestmark = pytest.mark.torch
 
@@ -243,7 +244,7 @@ def test_the_export_of_a_quantized_model_is_the_model_that_was_trained(tmp_path)
 def test_a_model_from_the_hub_matches(name, rtol):
     text = "Each node keeps a copy of the model.\n\n1. It averages   with 12 neighbours."
     tokenizer = transformers.AutoTokenizer.from_pretrained(name)
-    ids = ChatTokenizer(huggingface.resolve(name)).plain("", text).ids
+    ids = plain_tokens(ChatTokenizer(huggingface.resolve(name)), text).ids
     assert ids.tolist() == [*tokenizer(text).input_ids, tokenizer.eos_token_id]
     assert_same_logits(from_pretrained(name), load(name), ids[np.newaxis, :-1], rtol)
 
@@ -251,7 +252,7 @@ def test_a_model_from_the_hub_matches(name, rtol):
 @pytest.mark.parametrize("system", [[], [{"role": "system", "content": "Be brief."}]])
 def test_token_ids_are_those_of_apply_chat_template(system):
     theirs, messages = transformers.AutoTokenizer.from_pretrained(SMOL), system + CONVERSATION
-    ids, learned = ChatTokenizer(huggingface.resolve(SMOL)).chat(messages)
+    ids, learned = chat_tokens(ChatTokenizer(huggingface.resolve(SMOL)), messages)
     assert ids.tolist() == theirs.apply_chat_template(messages)["input_ids"]
     # The same template, with marks that let transformers find the answers.
     marked = theirs.chat_template.replace(
@@ -283,7 +284,7 @@ def test_a_sentencepiece_tokenizer_matches(legacy, tmp_path):
     expected = transformers.AutoTokenizer.from_pretrained(tmp_path).apply_chat_template(
         CONVERSATION
     )
-    ids, _ = ChatTokenizer(huggingface.resolve(tmp_path)).chat(CONVERSATION)
+    ids, _ = chat_tokens(ChatTokenizer(huggingface.resolve(tmp_path)), CONVERSATION)
     assert ids.tolist() == expected["input_ids"]
 
 
@@ -337,5 +338,5 @@ def test_templates_and_side_files_give_the_ids_of_transformers(name, tmp_path):
     (tmp_path / "special_tokens_map.json").write_text('{"eos_token": "<eos>"}')
     (tmp_path / "added_tokens.json").write_text('{"<word>": 258, "<eos>": 259}')
     expected = transformers.AutoTokenizer.from_pretrained(tmp_path).apply_chat_template(messages)
-    ids, _ = ChatTokenizer(huggingface.resolve(tmp_path)).chat(messages)
+    ids, _ = chat_tokens(ChatTokenizer(huggingface.resolve(tmp_path)), messages)
     assert ids.tolist() == expected["input_ids"]

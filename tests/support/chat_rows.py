@@ -35,3 +35,13 @@ def rows(records, tmp_path, template=tiny_llama.TEMPLATE, **fields):
 
 def only(record, tmp_path, template=tiny_llama.TEMPLATE, **fields):
     return examples(rows([record], tmp_path, template, **fields))
+
+
+def plain_tokens(tokenizer, text):
+    """Tokenizes a text without the chat template."""
+    return tokenizer.encode([tokenizer.render_plain("", text)])[0]
+
+
+def chat_tokens(tokenizer, messages):
+    """Tokenizes a conversation as one example."""
+    return tokenizer.encode([tokenizer.render_chat(messages, {"tools": None}, set())])[0]

@@ -105,14 +105,6 @@ class ChatTokenizer:
         ids = [*map(self._tokenizer.token_to_id, texts), self._eos]
         return [i for i in dict.fromkeys(ids) if i is not None]
 
-    def plain(self, prompt: str, completion: str) -> Tokens:
-        """Tokenizes text without the template. The completion and an end token are learned."""
-        return self.encode([self.render_plain(prompt, completion)])[0]
-
-    def chat(self, messages: Messages, tools: Any = None) -> Tokens:
-        """Tokenizes a conversation. Answers are learned, unless they have a "weight" of 0."""
-        return self.encode([self.render_chat(messages, {"tools": tools}, set())])[0]
-
     def render_plain(self, prompt: str, completion: str) -> Rendered:
         """Joins a prompt and its completion.
 

@@ -58,8 +58,8 @@ class BucketedNodeBatches:
     (Shape(rows=5, source=3, target=3), Shape(rows=2, source=7, target=7))
     >>> batches.bucket(0), batches[0]["labels"].shape
     (1, (2, 2, 7))
-    >>> batches.steps_per_epoch, f"{batches.padding:.3f}"
-    (6, '0.115')
+    >>> batches.steps_per_epoch, f"{batches.real_tokens / batches.padded_tokens:.3f}"
+    (6, '0.885')
     """
 
     def __init__(
@@ -180,11 +180,6 @@ class BucketedNodeBatches:
     @property
     def steps_per_epoch(self) -> int:
         return sum(self._bucket_steps)
-
-    @property
-    def padding(self) -> float:
-        """The fraction of source and target tokens that are padding."""
-        return 1 - self.real_tokens / self.padded_tokens
 
     @property
     def padded_tokens(self) -> float:

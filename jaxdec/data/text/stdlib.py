@@ -1,7 +1,7 @@
 """A byte-level text corpus made from Python's standard library, which needs no download.
 
-The corpus depends on the Python version; metadata.json records that version and the SHA-256 hash of
-each split.
+`SPLIT.bin` holds the concatenated files of one split. The corpus depends on the Python version;
+metadata.json records that version, where each file ends, and the SHA-256 hash of each split.
 """
 
 import hashlib
@@ -25,6 +25,7 @@ NEEDS = (
     "nothing: Python's own source files; or --source=FOLDER containing .txt, .jsonl or .py files"
 )
 FOLDER = "jaxdec_stdlib"
+METADATA = "metadata.json"
 TEST_SHARE = 0.08  # of the bytes
 # Folders to skip: tests, demo programs, the bundled pip, and third-party packages.
 SKIPPED = {
@@ -120,30 +121,46 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
             )
         return
     with prepared.atomic_folder(data_dir / FOLDER) as folder:
-        tokens.write(
-            folder,
-            files,
-            python=platform.python_version(),
-            source=str(source.expanduser().absolute()),
-        )
+        metadata = {
+            "python": platform.python_version(),
+            "source": str(source.expanduser().absolute()),
+            "splits": {split: _write(folder / f"{split}.bin", files[split]) for split in files},
+        }
+        (folder / METADATA).write_text(json.dumps(metadata, indent=1))
 
 
-def _metadata(data_dir: pathlib.Path) -> dict[str, Any]:
-    return json.loads((data_dir.expanduser() / FOLDER / tokens.METADATA).read_text())
+def _write(path: pathlib.Path, files: Iterable[tuple[str, np.ndarray]]) -> dict[str, Any]:
+    """Concatenates the (name, bytes) pairs of a split, and returns its entry in metadata.json."""
+    names, ends, digest = [], [], hashlib.sha256()
+    with open(path, "wb") as stream:
+        for name, content in files:
+            stream.write(content.data)
+            digest.update(content.data)
+            names.append(name)
+            ends.append(stream.tell())
+    return {"dtype": "uint8", "sha256": digest.hexdigest(), "files": names, "ends": ends}
+
+
+def _metadata(data_dir: pathlib.Path, key: str) -> Any:
+    folder = data_dir.expanduser() / FOLDER
+    try:
+        return json.loads((folder / METADATA).read_text())[key]
+    except (OSError, ValueError, KeyError) as error:
+        raise prepared.damaged("stdlib", folder, data_dir, error) from error
 
 
 def _is_stored(data_dir: pathlib.Path, split: str, files: Iterable[tuple[str, np.ndarray]]) -> bool:
     digest = hashlib.sha256()
     for _, content in files:
         digest.update(content.tobytes())
-    return digest.hexdigest() == _metadata(data_dir)["splits"][split]["sha256"]
+    return digest.hexdigest() == _metadata(data_dir, "splits")[split]["sha256"]
 
 
 def check_source(data_dir: pathlib.Path, source: pathlib.Path) -> None:
     """Raises DataError if `data_dir` already holds a corpus from another source."""
     if splits(data_dir) is None:
         return
-    before = _metadata(data_dir)["source"]
+    before = _metadata(data_dir, "source")
     if pathlib.Path(before).expanduser().resolve() != source.expanduser().resolve():
         raise prepared.OtherSourceError(
             f"--source={source}: {data_dir / FOLDER} already holds the corpus of another source, "
@@ -153,7 +170,12 @@ def check_source(data_dir: pathlib.Path, source: pathlib.Path) -> None:
 
 def splits(data_dir: pathlib.Path) -> list[prepared.Split] | None:
     """Returns the name and size of each split on disk, or None if `prepare` has not run."""
-    return tokens.splits("stdlib", data_dir / FOLDER, data_dir)
+    if not (data_dir.expanduser() / FOLDER).is_dir():
+        return None
+    return [
+        prepared.Split(split, f"{len(set(about['files'])):,} files", _bytes(about))
+        for split, about in _metadata(data_dir, "splits").items()
+    ]
 
 
 def load(data_dir: pathlib.Path, context: int = 256) -> Dataset:
@@ -164,5 +186,46 @@ def load(data_dir: pathlib.Path, context: int = 256) -> Dataset:
     Args:
       data_dir: the folder of prepared datasets.
       context: the sequence length in bytes.
+
+    Raises:
+      DataError: the corpus is missing or damaged, or every file is shorter than the context.
     """
-    return tokens.load("stdlib", data_dir / FOLDER, data_dir, context, vocabulary=256)
+    if context < 1:
+        raise DataError(f"data.context={context} must be at least 1")
+    folder = data_dir.expanduser() / FOLDER
+    if not folder.is_dir():
+        raise prepared.missing("stdlib", data_dir)
+    about = _metadata(data_dir, "splits")
+    windows = {}
+    for split in ("train", "test"):
+        try:
+            stream = _stream(folder / f"{split}.bin", about[split])
+        except (OSError, ValueError) as error:
+            raise prepared.damaged("stdlib", folder, data_dir, error) from error
+        ends = np.array(about[split]["ends"])
+        windows[split] = tokens.Windows(stream, ends, context)
+        if len(windows[split]) == 0:
+            longest = np.diff(ends, prepend=0).max() - 1
+            raise DataError(
+                f"data.context={context} is longer than every {split} file of 'stdlib'; set it to "
+                f"at most {longest}"
+            )
+    return Dataset(windows["train"], windows["test"], input_shape=(context,), classes=256)
+
+
+def _bytes(about: Mapping[str, Any]) -> int:
+    return about["ends"][-1] * np.dtype(about["dtype"]).itemsize
+
+
+def _stream(path: pathlib.Path, about: Mapping[str, Any]) -> np.ndarray:
+    """Verifies the size and checksum of a token file, and memory-maps it.
+
+    `about` is the file's entry in metadata.json, which holds the expected values.
+    """
+    size = path.stat().st_size
+    if size != _bytes(about):
+        raise ValueError(f"{path.name} has {size:,} bytes instead of {_bytes(about):,}")
+    with open(path, "rb") as stream:
+        if hashlib.file_digest(stream, "sha256").hexdigest() != about["sha256"]:
+            raise ValueError(f"{path.name} does not match its checksum")
+    return np.memmap(path, about["dtype"], mode="r")
