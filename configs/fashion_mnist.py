@@ -3,8 +3,8 @@
 Claim: no published result is reproduced; this is the smallest recipe with real photographs.
 Run: jaxdec train --config=fashion_mnist --workdir=DIR
      data: jaxdec data prepare fashion_mnist
-Expect: 0.906 test accuracy of the mean model, loss 0.268, in 2 min 40 s; seed 0 only (measured on
-     2 CPU cores, jax 0.10.2). With the model's default channels, (16, 32), accuracy is 0.900.
+Expect: 0.906 test accuracy of the mean model, loss 0.267, after two CPU minutes (measured with
+     seed 0 only on 2 shared cores, jax 0.12.1).
 Hardware: any; 2 CPU cores simulate the nodes.
 """
 

@@ -3,8 +3,8 @@
 Claim: no published result is reproduced; this trains a language model in minutes on any machine.
 Run: jaxdec train --config=stdlib_gpt --workdir=DIR
      data: jaxdec data prepare stdlib
-Expect: the mean model has a loss of 2.67 nats per byte on 160 test sequences, after seven CPU
-    minutes (measured with seed 0 only on 2 shared cores, jax 0.10.2).
+Expect: the mean model has a loss of 2.49 nats per byte on 160 test sequences, after two CPU
+    minutes (measured with seed 0 only on 2 shared cores, jax 0.12.1, Python 3.12's library).
 Hardware: any; 2 CPU cores simulate the nodes.
 """
 
