@@ -44,19 +44,17 @@ class Request:
     changed: Sequence[str] = ()
 
 
-def groups(runs: Sequence[tuple[dict[str, Any], ConfigDict]], most: int) -> list[list[int]]:
+def groups(configs: Sequence[ConfigDict], most: int) -> list[list[int]]:
     """Groups the indices of up to `most` runs that differ only in seed and learning rate.
 
-    >>> from configs import quickstart
-    >>> def run(**overrides):
-    ...     config = quickstart.get_config()
-    ...     config.update(overrides)
-    ...     return overrides, config
-    >>> groups([run(seed=0), run(seed=1, steps=9), run(seed=1)], most=8)
+    >>> from jaxdec import default_config
+    >>> first, other_steps, other_seed = (default_config() for _ in range(3))
+    >>> other_steps.steps, other_seed.seed = 9, 1
+    >>> groups([first, other_steps, other_seed], most=8)
     [[0, 2], [1]]
     """
     grouped: dict[str, list[int]] = {}
-    for index, (_, config) in enumerate(runs):
+    for index, config in enumerate(configs):
         common = json.loads(config.to_json())
         common["algorithm"]["learning_rate"] = common["seed"] = None
         grouped.setdefault(json.dumps(common, sort_keys=True), []).append(index)
@@ -110,7 +108,7 @@ def _job(batch: bytes, folder: storage.Path) -> bytes:
 
 
 def _grouped(requests: Sequence[Request], most: int) -> list[list[Request]]:
-    indices = groups([({}, request.config) for request in requests], most)
+    indices = groups([request.config for request in requests], most)
     return [[requests[i] for i in members] for members in indices]
 
 
@@ -156,12 +154,11 @@ def _family(
         )
 
     with naming(), silenced():
-        example = Experiment(first.config).build(folder=folder / first.row["workdir"])
+        workdir = folder / first.row["workdir"]
+        example = Experiment(first.config).build(folder=workdir)
         if not is_only_run and _is_better_simulated(example.program):
             lift = "simulate"
-            example = Experiment(first.config, lift=lift).build(
-                folder=folder / first.row["workdir"]
-            )
+            example = Experiment(first.config, lift=lift).build(folder=workdir)
         has_task = first.config.task.file is not None
         return trials.Family(
             list(map(trial, requests)),
@@ -182,7 +179,7 @@ def _is_better_simulated(program: Program) -> bool:
     settings = program.settings
     is_plain = settings.mesh.devices == settings.mesh.node and not settings.has_masses
     is_automatic = (
-        settings.lift == "mesh" and program.settings.config.lift == "auto" and not settings.elastic
+        settings.lift == "mesh" and settings.config.lift == "auto" and not settings.elastic
     )
     return (
         is_automatic and is_plain and program.processes.count == 1 and trials.capacity(program) > 1

@@ -245,12 +245,10 @@ def main(_: Sequence[str]) -> None:
         if note := report.hierarchy_note(config, sent, network.devices):
             console.print(f"note: {note}", soft_wrap=True)
         console.print(report.WITHOUT_HOST, soft_wrap=True)
-        warnings = report.warnings(profile, nodes)
-        for warning in warnings:
+        for warning in report.warnings(profile, nodes):
             console.print(f"note: {warning}", soft_wrap=True)
         if json_file is not None:
-            results = report.to_json(profile, plans) | {"warnings": warnings}
-            json_file.write_text(json.dumps(results, indent=1))
+            json_file.write_text(json.dumps(report.to_json(profile, plans), indent=1))
         if picture is not None:
             has_workers = engine_table.row(config.engine).has_workers
             mode = config.asynchronous.mode if has_workers else None

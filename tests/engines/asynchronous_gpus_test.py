@@ -13,11 +13,10 @@ import jaxdec
 from configs import _tiny, adpsgd_imagenet
 from jaxdec.engines.asynchronous import host_state, trace
 from jaxdec.run.build import build
-from jaxdec.tools import replay
 from jaxdec.trainer import arguments, trainer
 from jaxdec.workdir import stored
 from tests import ON_GPUS
-from tests.support import gpus, mpi_jobs, runs
+from tests.support import gpus, mpi_jobs, replays, runs
 from tests.support.card import Card
 from tests.support.waiting import wait_until
 
@@ -74,7 +73,7 @@ def test_threads_stack_their_states_only_on_the_host_and_replay(monkeypatch, tmp
         result = jaxdec.fit(model(), loss, test=X, callbacks=[check], **FIELDS | fields)
         assert result.history["checked"][fields["steps"]]
     assert result.summary["exchanges"]
-    assert not replay.differences(built(**restored), [*map(trace.load, second.glob("trace_*"))])
+    assert not replays.differences(built(**restored), [*map(trace.load, second.glob("trace_*"))])
 
 
 FIT_TWICE = """

@@ -271,7 +271,7 @@ def test_audit_of_a_cpu_mesh_matches_expected_counts():
     assert set(results["allreduce"]["counts"]["gossip"]) == {"all-reduce"}
     assert report.timeline(found).axes[0].get_title(loc="left") == "phase 0"
     speedup = found.allreduce.prediction.step_s / found.phases[0].prediction.step_s
-    assert f"{speedup:.2f} times as fast as those of an all-reduce" in report.verdict(found)
+    assert f"{speedup:.2f} times as fast as those of an all-reduce" in results["verdict"]
 
 
 @pytest.mark.slow

@@ -11,8 +11,8 @@ import jaxdec
 from jaxdec.engines.asynchronous import trace
 from jaxdec.run.build import build
 from jaxdec.run.optimizer.own_optimizer import own_algorithm
-from jaxdec.tools import replay
 from tests.programs import placements
+from tests.support import replays
 from tests.support.cluster import ROOT, Cluster
 
 pytestmark = pytest.mark.hosts
@@ -65,7 +65,7 @@ def _assert_replays(found, feature, folder):
     )
     optimizer = given["optimizer"]
     own = None if isinstance(optimizer, str) else own_algorithm(optimizer, None)[1]
-    assert replay.differences(build(trace.config_of(segment), task, own), [segment]) == [], feature
+    assert replays.differences(build(trace.config_of(segment), task, own), [segment]) == [], feature
     saved = jaxdec.load(workdir, model=given["model"])
     np.testing.assert_equal(found["models"][1], placements.weights(saved.node(0)))
 

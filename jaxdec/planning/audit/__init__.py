@@ -7,7 +7,6 @@ roofline model.
 import collections
 import dataclasses
 import itertools
-import math
 import os
 import statistics
 import time
@@ -91,7 +90,6 @@ class Audit:
         was compiled.
       cycle: the order in which the variants run, as keys of `phases`. Training repeats this cycle.
         It is empty if a variant chooses its communication while it runs.
-      nodes: the number of nodes, on which the cost of gossip in tokens depends.
       run: the audited run, if the verdict is to compare it with other methods.
     """
 
@@ -102,7 +100,6 @@ class Audit:
     allreduce: Compiled | None
     memory: Memory | None = None
     cycle: tuple[int, ...] = ()
-    nodes: int = 1
     run: Run | None = None
 
     @property
@@ -199,7 +196,6 @@ def audit_run(
         allreduce=None if baseline is None else compiled[-1],
         memory=memory,
         cycle=() if run.program.algorithm.pattern.branches else run.program.phases,
-        nodes=run.settings.nodes,
     )
 
 
@@ -253,7 +249,7 @@ def build_for(
             f"config.engine={config.engine!r} cannot be audited, because its communication is not "
             "compiled; use --config.engine=spmd"
         )
-    each = math.prod(factories.mesh_sizes(config).values()) // config.nodes
+    each = resolve_mesh(config).devices_per_node
     nodes, rest = divmod(len(target.devices), each)
     is_multiple = each == 1 and config.nodes % nodes == 0
     if rest or not (config.nodes == nodes or is_multiple):
@@ -318,9 +314,8 @@ def peak_seconds(program: Program, target: Target) -> float:
     counts = model_flops(program, program.abstract_batch(program.batch_shapes - 1))
     seconds = flops.peak_seconds(counts, target.devices[0].device_kind)
     seconds = seconds or counts.total() / target.chip.flops
-    if (
-        program.shares is not None
-    ):  # The target's devices are equal, so all wait for the largest share.
+    if program.shares is not None:
+        # The target's devices are equal, so all wait for the largest share.
         seconds *= program.shares.most / program.shares.mean
     return seconds * program.settings.nodes / len(target.devices)
 
@@ -359,51 +354,41 @@ def _hosts(mesh: jax.sharding.Mesh, target: Target) -> tuple[int, ...]:
 
 
 def _least_host_bytes(traffic: Traffic, phase: int, target: Target) -> float:
-    params, topology = traffic.program.model.params, traffic.program.topology
-    hosts = len(set(target.hosts))
-    sync, round_, name = (
-        traffic.program.settings.sync,
-        phase,
-        traffic.program.settings.config.algorithm.name,
-    )
+    program, settings, gossip = traffic.program, traffic.program.settings, traffic.program.gossip
+    params, topology, hosts = program.model.params, program.topology, len(set(target.hosts))
+    sync, round_, name = settings.sync, phase, settings.algorithm.name
     if sync is not None:
         if (exchange := sync.finished(phase)) is None:
             return 0.0
-        round_, name = exchange.round, traffic.program.settings.config.outer.name
+        round_, name = exchange.round, settings.outer.name
         owners, leaves = sync.assign(params), jax.tree.leaves(params)
         params = [x for i, x in enumerate(leaves) if owners[i] == exchange.fragment]
     if name == "sparseloco":  # On a ring, a host passes on all messages but those of the next.
         return traffic.bytes_sent(phase) / max(topology.n - 1, 1) * topology.n * (hosts - 1) / hosts
     all_reduces = name in factories.ALL_REDUCING
-    sends_links = traffic.program.settings.has_references and not references.is_exact(
-        topology, round_
-    )
-    if not (all_reduces or sends_links) and traffic.program.gossip.slices_means:
-        between = Gossip(complete(hosts), wire_dtype=traffic.program.gossip.wire_dtype)
-        one = traffic.program.gossip.bytes_sent(params, 0)
-        models = traffic.bytes_sent(phase) / one if traffic.program.algorithm.has_method else 1
+    sends_links = settings.has_references and not references.is_exact(topology, round_)
+    if not (all_reduces or sends_links) and gossip.slices_means:
+        between = Gossip(complete(hosts), wire_dtype=gossip.wire_dtype)
+        one = gossip.bytes_sent(params, 0)
+        models = traffic.bytes_sent(phase) / one if program.algorithm.has_method else 1
         return models * between.bytes_sent(params, 0)
     if all_reduces:
-        return bytes_reduced(traffic.program.gossip, params, hosts)
-    flat = dataclasses.replace(traffic.program.gossip, local_axis=None, specs=None)
-    assert traffic.program.placement.mesh is not None
-    of_devices = _hosts(traffic.program.placement.mesh, target)
+        return bytes_reduced(gossip, params, hosts)
+    flat = dataclasses.replace(gossip, local_axis=None, specs=None)
+    assert program.placement.mesh is not None
+    of_devices = _hosts(program.placement.mesh, target)
     of_nodes = tuple(of_devices[i * len(of_devices) // topology.n] for i in range(topology.n))
 
     def least(round_: int, sent: float) -> float:
         if topology.is_mean(round_) and not sends_links:
             models = (
-                sent / all_reduce_bytes(params, topology.n)
-                if traffic.program.algorithm.has_method
-                else 1
+                sent / all_reduce_bytes(params, topology.n) if program.algorithm.has_method else 1
             )
             return models * all_reduce_bytes(params, hosts)
         model = sent * topology.n / max(topology.messages(round_), 1)
         return model * least_messages(topology, round_, of_nodes)
 
-    sent = traffic.program.algorithm.bytes_by_call(
-        flat, traffic.program.model.params, phase, np.array([phase])
-    )
+    sent = program.algorithm.bytes_by_call(flat, program.model.params, phase, np.array([phase]))
     return float(sum(least(round_ // (call.every if call else 1), x) for call, (x,) in sent))
 
 
@@ -424,11 +409,7 @@ def least_messages(topology: Topology, phase: int, hosts: tuple[int, ...]) -> in
     [0, 1]
     """
     matrix, of = topology.matrix(phase), np.array(hosts)
-    blocks = {
-        (to, host): matrix[np.ix_(of == to, of == host)]
-        for to, host in itertools.permutations(set(hosts), 2)
-    }
     sent = dict.fromkeys(hosts, 0)
-    for (_, host), block in blocks.items():
-        sent[host] += int(np.linalg.matrix_rank(block))
+    for to, host in itertools.permutations(set(hosts), 2):
+        sent[host] += int(np.linalg.matrix_rank(matrix[np.ix_(of == to, of == host)]))
     return max(sent.values())

@@ -71,12 +71,12 @@ def audit_step(
         least_host_bytes={t: _least_host_bytes(step, t, cluster) for t in lowered},
         allreduce=None,
         cycle=tuple(map(topology.phase, range(topology.period))),
-        nodes=topology.n,
     )
     for table in report.tables(found):
         screen().print(table, "")
-    screen().print(report.verdict(found), soft_wrap=True)
-    return report.to_json(found)
+    results = report.to_json(found)
+    screen().print(results["verdict"], soft_wrap=True)
+    return results
 
 
 def _least_host_bytes(step: Step, phase: int, cluster: targets.Target) -> float:

@@ -170,11 +170,6 @@ def _stray_tables(audit: Audit) -> list[Table]:
     return [table] if table.row_count else []
 
 
-def verdict(audit: Audit) -> str:
-    """Returns a few sentences that state the assumptions, and name the best method."""
-    return to_json(audit)["verdict"]
-
-
 def _assumptions(audit: Audit) -> str:
     step = max(audit.phases.values(), key=lambda step: step.prediction.compute_s)
     text = (

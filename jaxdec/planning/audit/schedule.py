@@ -166,25 +166,21 @@ def read(module: hlo.Module, mesh: Mesh, hosts: Sequence[int], marked: bool = Fa
     """
     operations: list[Operation] = []
     transfers: list[Transfer] = []
-    open_starts: dict[str, tuple[str, hlo.Instruction, str, int]] = {}
+    in_flight: dict[str, Transfer] = {}  # By the latest instruction of each.
     for computation, each in module.scheduled():
         index = len(operations)
         if (kind := module.collective(each)) is not None:
             operations.append(Operation())
+            transfer = _transfer(module, computation, each, kind, mesh, hosts, index, marked)
             if each.opcode.endswith("-start"):
-                open_starts[each.name] = (computation, each, kind, index)
+                in_flight[each.name] = transfer
             else:
-                transfers.append(
-                    _transfer(module, computation, each, kind, mesh, hosts, index, index, marked)
-                )
-        elif each.opcode.endswith("-update") and each.operands[0] in open_starts:
-            open_starts[each.name] = open_starts.pop(each.operands[0])
-        elif each.opcode.endswith("-done") and each.operands[0] in open_starts:
-            computation, begun, kind, start = open_starts.pop(each.operands[0])
+                transfers.append(transfer)
+        elif each.opcode.endswith("-update") and each.operands[0] in in_flight:
+            in_flight[each.name] = in_flight.pop(each.operands[0])
+        elif each.opcode.endswith("-done") and each.operands[0] in in_flight:
             operations.append(Operation())
-            transfers.append(
-                _transfer(module, computation, begun, kind, mesh, hosts, start, index, marked)
-            )
+            transfers.append(dataclasses.replace(in_flight.pop(each.operands[0]), done=index))
         elif each.opcode not in _FREE:
             operations += _operations(module, computation, each)
     return Schedule(operations, sorted(transfers, key=lambda transfer: transfer.start))
@@ -216,8 +212,7 @@ def _transfer(
     kind: str,
     mesh: Mesh,
     hosts: Sequence[int],
-    start: int,
-    done: int,
+    index: int,
     marked: bool,
 ) -> Transfer:
     coordinates = np.array(np.unravel_index(np.arange(mesh.devices.size), mesh.devices.shape))
@@ -235,7 +230,7 @@ def _transfer(
     stream = hlo.stream_of(instruction) if mesh.devices.flat[0].platform == "gpu" else None
     stray = marked and "node" in axes and not module.is_gossip(instruction)
     return Transfer(
-        kind, axes, total, device_bytes, float(leaving.max()), start, done, stream, stray
+        kind, axes, total, device_bytes, float(leaving.max()), index, index, stream, stray
     )
 
 

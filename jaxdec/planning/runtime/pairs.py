@@ -31,13 +31,7 @@ class Pace(NamedTuple):
 
 
 def pace(
-    work: Work,
-    network: Network,
-    topology: Topology,
-    *,
-    mode: str = "delta",
-    steps: int = 100,
-    seed: int = 0,
+    work: Work, network: Network, topology: Topology, *, mode: str = "delta", steps: int = 100
 ) -> Pace:
     """Simulates AD-PSGD on a virtual clock, and returns its cost per step.
 
@@ -51,7 +45,6 @@ def pace(
       topology: a bipartite topology, whose neighbours average in pairs.
       mode: the config's `asynchronous.mode`.
       steps: the number of gradients per node.
-      seed: the seed for gradient times and the choice of partners.
 
     Raises:
       ValueError: the topology has odd cycles.
@@ -64,12 +57,12 @@ def pace(
     1.0
     """
     n = topology.n
-    z = np.random.default_rng(seed).standard_normal(n * steps)
-    times = GradientTimes(n, work.compute.seconds(z) + work.update, seed=seed)
+    z = np.random.default_rng(0).standard_normal(n * steps)
+    times = GradientTimes(n, work.compute.seconds(z) + work.update)
     cluster = Cluster(n, times, NicQueues(n, network), work.wire * work.size)
     asks = graph.pairs(topology).asks
     replicas = [TimingOnlyReplica() for _ in range(n)]
-    events = AdPsgd(cluster, replicas, no_gradient, n * steps, asks, mode, seed)
+    events = AdPsgd(cluster, replicas, no_gradient, n * steps, asks, mode)
     with warnings.catch_warnings():  # No worker runs here. The result has the rate.
         warnings.filterwarnings("ignore", "the workers average their models only")
         *_, last = events
