@@ -363,7 +363,8 @@ def test_names_stay_whole_in_a_narrow_terminal(tmp_path, capsys):
 
 def test_the_picture_is_drawn(tmp_path):
     profile = load(written(tmp_path))
-    assert report.picture(profile, topologies.ring(4), "previous").axes
+    sent = options.load_of(quickstart.get_config(), profile)
+    assert report.picture(profile, topologies.ring(4), "previous", sent).axes
 
 
 @pytest.mark.slow

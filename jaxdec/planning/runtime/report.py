@@ -172,11 +172,7 @@ def plan_json(profile: Profile, nodes: int, found: Sequence[Option]) -> dict[str
 
 
 def picture(
-    profile: Profile,
-    graph: Topology,
-    overlap: str,
-    load: Load | None = None,
-    asynchronous: str | None = None,
+    profile: Profile, graph: Topology, overlap: str, load: Load, asynchronous: str | None = None
 ) -> Figure:
     """Plots a topology's predicted speed-up over all-reduce as a contour map.
 
@@ -186,11 +182,8 @@ def picture(
     the backward pass ("backward"), or after that pass ("none"). `load` describes the size and
     timing of the algorithm's messages. `asynchronous` is the mode of AD-PSGD, to draw that method.
     """
-    work, network = profile.work, profile.network
-    if load is not None:
-        work = dataclasses.replace(load.work(profile), wire=load.wire)
-        network = load.network(profile)
-    baseline = work if load is None else load.baseline(profile, graph.n)
+    work = dataclasses.replace(load.work(profile), wire=load.wire)
+    network, baseline = load.network(profile), load.baseline(profile, graph.n)
     nics = network.between.bandwidth / profile.between.bandwidth  # Those that a node combines.
     here, std = profile.between.bandwidth, work.compute.std
     rates = here * np.geomspace(1 / 16, 16, 13)
@@ -208,9 +201,8 @@ def picture(
                 fast = np.array(
                     pairs.pace(drawn, linked, graph, mode=asynchronous, steps=30).seconds
                 )
-            elif load is None or load.sync is None:
-                predict = step_seconds if load is None else load.step_seconds
-                fast = predict(drawn, linked, graph, overlap, steps=60, draws=16)
+            elif load.sync is None:
+                fast = load.step_seconds(drawn, linked, graph, overlap, steps=60, draws=16)
             else:
                 fast = local_steps.step_seconds(drawn, linked, graph, overlap, load.sync, draws=16)
             ratio[row, column] = slow.mean() / fast.mean()
