@@ -90,11 +90,6 @@ def take_model(state: TrainState) -> Model:
     return model
 
 
-def needs_value(program: Program) -> bool:
-    """Returns whether the optimizer's `update` needs the loss value in addition to the gradient."""
-    return "value" in program.algorithm.extra_args
-
-
 def update_keywords(program: Program) -> list[str]:
     """Returns the keywords of the optimizer's `update` that are computed with the gradient."""
     return [
@@ -109,7 +104,7 @@ def make_pure_gradient(program: Program) -> Callable[..., tuple[PyTree, PyTree, 
     """
     settings, keywords = program.settings, update_keywords(program)
     gradient = make_gradient(
-        program.objective, accumulate=settings.accumulate, with_value=needs_value(program)
+        program.objective, accumulate=settings.accumulate, with_value="value" in keywords
     )
 
     def of_node(

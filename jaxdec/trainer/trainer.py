@@ -29,6 +29,7 @@ from jaxdec.run.run import Run
 from jaxdec.trainer import arguments
 from jaxdec.trainer.experiment import Experiment
 from jaxdec.workdir import lock, stored, workdir
+from jaxdec.workdir.state import TrainState
 from jaxdec.xla import meshless
 
 
@@ -254,8 +255,9 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
     named = f"--workdir={folder}"
     like = stored.latest(folder, named).as_saved(run.program.abstract_state())
     saved = restore.open_compatible(folder, named, config, like)
-    source = restore.Source(folder, saved.step, saved.nodes)
-    state, _ = restore.load_resized(source, like, run.program.placement, "mean")
+    saved.verify()
+    sources, _ = restore.source_nodes(saved.nodes, run.program.placement.n, "mean")
+    state: TrainState = saved.restore(like, sources)
     evaluation = run.evaluator.create()
     scores = evaluation(
         *state.evaluated, int(state.step), run.program.node_weights(state)

@@ -201,9 +201,8 @@ def test_parameters_are_sharded_after_a_restore(nodes, four, tmp_path):
     fields = shared | {"restore": str(four), "steps": 63}
     run = build(_config(**fields))
     like = run.program.abstract_state()
-    state, _ = restore.load_resized(
-        restore.locate_source(run.config, like), like, run.program.placement, "mean"
-    )
+    saved = restore.open_compatible(four, "restore", run.config, like)
+    state = saved.restore(like, restore.source_nodes(saved.nodes, nodes, "mean")[0])
     kernel, moment = (
         tree.layers[0].kernel[...] for tree in (state.params, optax.tree.get(state.opt_state, "mu"))
     )

@@ -123,10 +123,8 @@ class _Process:
         self._warnings: queue.SimpleQueue[str] = queue.SimpleQueue()  # Printed by the leader.
         first = self._reporter.progress.gradients
         self._counts = Counts(rank, settings.steps * settings.nodes, first)
-        update, gradient_fn = (
-            build.make_update_fn(run.program, donate=True),
-            node.make_gradient_fn(run.program),
-        )
+        update = build.make_update_fn(run.program, donate=True)
+        gradient_fn = node.make_gradient_fn(run.program)
         sharding = shardings.worker_shardings(jax.local_devices(), settings.mesh.data)[0]
         is_flat = world.reduce(run.program.placement.platform == "gpu", any)  # All must send alike.
         replica = ProcessReplica(

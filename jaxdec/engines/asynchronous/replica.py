@@ -21,7 +21,6 @@ from jaxdec.models.adapters.base import picked, replaced
 Update = Callable[..., tuple[PyTree, PyTree]]
 
 PATIENCE = 60.0  # Seconds that a restarting worker waits for its pending global snapshot.
-MODES = UPDATES
 KINDS = ("read", "apply", "snapshot", "average", "abandon", "cut", "lend", "join")
 
 
@@ -200,8 +199,8 @@ class Replica:
         passes_count: bool = False,
         shared: Collection[str] = (),
     ):
-        if mode not in MODES:
-            raise ValueError(f"{mode=} must be one of {', '.join(MODES)}")
+        if mode not in UPDATES:
+            raise ValueError(f"{mode=} must be one of {', '.join(UPDATES)}")
         self._model, self._update = model, update
         self._is_strict = mode == "strict"
         self._pairing = pairing

@@ -7,18 +7,13 @@ from typing import Any
 import jax
 
 from jaxdec import storage
-from jaxdec.distributed.world import World
 from jaxdec.engines import node
 from jaxdec.engines.asynchronous import build, processes, runner, shardings, thread_endpoint
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.host_state import HostStore, Threads
 from jaxdec.engines.asynchronous.replica import Cut, Replica
 from jaxdec.engines.asynchronous.reporter import AsyncReporter
-from jaxdec.engines.asynchronous.worker import (
-    LAST_CUT,
-    Cuts,
-    Tickets,
-)
+from jaxdec.engines.asynchronous.worker import LAST_CUT, Cuts, Tickets
 from jaxdec.engines.mpi import trainer as mpi
 from jaxdec.loop.callbacks import Callback
 from jaxdec.loop.lifecycle import start_run
@@ -34,12 +29,10 @@ DEADLINE = 60.0
 def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:
     """Trains a run with MPI processes or threads unless it has finished, and returns its store."""
     if world := getattr(run.processes, "world", None):
-        return mpi.train(run, folder, callbacks, train, world)
+        return mpi.train(run, folder, callbacks, processes.train, world)
     store = Store(run, folder)
-    if (
-        run.program.placement.platform == "gpu"
-        and jax.local_device_count() >= 2 * run.settings.mesh.data
-    ):
+    has_gpus = run.program.placement.platform == "gpu"
+    if has_gpus and jax.local_device_count() >= 2 * run.settings.mesh.data:
         store = HostStore(run.with_program(processes=Threads()), folder)
     with start_run(store, callbacks) as context:
         if context is not None:
@@ -47,15 +40,12 @@ def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callbac
     return store
 
 
-def train(session: RunContext, world: World | None = None) -> dict[str, Any] | None:
+def train(session: RunContext) -> dict[str, Any]:
     """Trains with asynchronous workers, and returns throughput and staleness statistics.
 
     The run computes `config.steps` × `config.nodes` gradients in total, each on whichever worker is
-    free. The workers are the MPI processes of `world`. If `world` is None, they are threads of this
-    process.
+    free. The workers are threads of this process.
     """
-    if world is not None:
-        return processes.train(session, world)
     run, settings = session.run, session.run.settings
     group = Group(graph.pairs(run.program.topology))
     cuts = Cuts(group)

@@ -159,16 +159,14 @@ class Cuts:
         self._is_open = False
         self.newest = 0  # The number of the latest snapshot that was requested.
 
-    def ask(self) -> bool:
+    def ask(self) -> None:
         """Asks every worker for a copy of its model, for a checkpoint or an evaluation.
 
-        Returns False, and does nothing, if an earlier request is still being served.
+        It does nothing if an earlier request is still being served.
         """
         with self._lock:
-            is_new = not self._is_open
-            self.newest += is_new
+            self.newest += not self._is_open
             self._is_open = True
-            return is_new
 
     def give(self, worker: int, part: Cut) -> None:
         """Stores `part`, the copy of a worker's model for the pending checkpoint or evaluation."""

@@ -28,15 +28,9 @@ from jaxdec.run.run_traffic import Traffic
 
 def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:
     """Trains this process's node unless the run has finished, and returns its store."""
-    world = require_world(getattr(run.processes, "world", None), run.settings.nodes)
-    return mpi.train(run, folder, callbacks, train, world)
-
-
-def require_world(world: World | None, nodes: int) -> World:
-    """Returns the job's MPI processes, or raises a `ConfigError` that says how to start them."""
-    if world is not None:
-        return world
-    if nodes == 1:
+    if (world := getattr(run.processes, "world", None)) is not None:
+        return mpi.train(run, folder, callbacks, train, world)
+    if (nodes := run.settings.nodes) == 1:
         raise ConfigError(
             "config.engine='host' needs at least two nodes, but config.nodes=1; "
             "set config.engine='spmd'"
@@ -111,9 +105,8 @@ def _make_node(session: RunContext, step: int) -> Node:
     if session.snapshots is not None:
         session.snapshots.states[step] = host_state(model, step, copy=True)
     is_bucketed = run.settings.is_bucketed and not run.program.gossip.slices_means
-    return (BucketedNode if is_bucketed else StagedNode)(
-        run.program, run.program.own_nodes[0], model
-    )
+    kind = BucketedNode if is_bucketed else StagedNode
+    return kind(run.program, run.program.own_nodes[0], model)
 
 
 def _bytes_sent(traffic: Traffic) -> tuple[float, float]:

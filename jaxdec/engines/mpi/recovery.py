@@ -53,9 +53,8 @@ class Snapshots:
         self.position = DataOrder(run.data, int(context.state.step), context.position).position
         if context.folder is None:
             self.carry_over(int(context.state.step), context.log, context.callbacks)
-            if (callbacks := context.callbacks) and "nodes" in scoring.fields(
-                run.program, run.data
-            ):
+            callbacks = context.callbacks
+            if callbacks and "nodes" in scoring.fields(run.program, run.data):
                 context.log.history = scoring.outdated(context.log.history)
                 callbacks.rescore_best(lambda _: callbacks.best)
         return dataclasses.replace(context, snapshots=self)

@@ -22,9 +22,8 @@ def warn_if_too_large(program: Program, world: World) -> None:
     host = world.hosts[world.rank][0]
     local = [rank for rank, (name, _) in enumerate(world.hosts) if name == host]
     # Each process holds all models twice while it stacks them.
-    needed = (
-        2 * world.size * len(local) * tree_bytes((program.model.params, program.model.statistics))
-    )
+    size = tree_bytes((program.model.params, program.model.statistics))
+    needed = 2 * world.size * len(local) * size
     memory = limits.host_memory()
     if world.rank == local[0] and needed > memory / 2:
         warn(
@@ -47,15 +46,15 @@ def from_workdir(
     evaluator: Evaluator, world: World, folder: storage.Path
 ) -> tuple[StoredState | None, tuple[dict[int, Model], Model]]:
     """Returns the checkpoint if this process sees all of it, and its own and the mean model."""
-    saved = find_latest(world, folder, elastic=evaluator.program.settings.elastic)
+    program = evaluator.program
+    saved = find_latest(world, folder, elastic=program.settings.elastic)
     if saved is None:
         raise CheckpointError(
             f"the checkpoints of {folder} were deleted, so the trained model cannot be loaded; "
             "train again in another workdir"
         )
-    like = evaluator.program.placement.abstract(
-        {"params": evaluator.program.model.params, "statistics": evaluator.program.model.statistics}
-    )
+    pure = program.model
+    like = program.placement.abstract({"params": pure.params, "statistics": pure.statistics})
 
     def model(arrays: dict[str, np.ndarray]) -> Model:
         tree = array_names.map_named(lambda name, x: np.asarray(arrays[name], x.dtype), like)
@@ -65,8 +64,8 @@ def from_workdir(
     sources = [rank % saved.nodes for rank in range(world.size)]
     held = {sources[world.rank]: model(saved.read(like, sources))}
     params, statistics = with_maxima(world, model(saved.read(like, None)), *held.values())
-    if evaluator.program.settings.recalibrate_batches:
-        placed = evaluator.program.placement.replicate(params, evaluator.program.state_specs.params)
+    if program.settings.recalibrate_batches:
+        placed = program.placement.replicate(params, program.state_specs.params)
         statistics = evaluator.create().recalibrate(placed, statistics)
     sees_all = all(world.rank in readers for _, readers in saved.locations)
     whole = StoredState(folder, saved.step) if sees_all else None

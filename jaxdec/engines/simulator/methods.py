@@ -110,12 +110,11 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
             replicas, gradient = _workers(run, start, first)
         else:
             replicas, gradient = list(taped.replicas), taped.gradient
-    if name == "parameter_server":
-        del replicas[1:]
 
     events: Asynchronous
     asks: dict[int, tuple[int, ...]] = {}
     if name == "parameter_server":
+        del replicas[1:]
         events = ParameterServer(cluster, replicas[0], gradient, total)
     elif name == "wait_free":
         run = run or refuse("timing without training", "set config.clock.timing_only=False")

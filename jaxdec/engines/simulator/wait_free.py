@@ -115,9 +115,8 @@ def _step(program: Program, mailboxes: list[Mailbox] | None, extra: Any, *given:
     """Returns a worker's next parameters and optimizer state, and its calls of gossip."""
     grads, state, params, step, count = given  # The run's step, and the worker's own.
     gossip = program.gossip._copy_as(MailboxGossip, mailboxes=mailboxes)
-    algorithm = dataclasses.replace(
-        program.algorithm, found=None
-    )  # It could make `step` the phase.
+    # The pattern that was found could make `step` the phase.
+    algorithm = dataclasses.replace(program.algorithm, found=None)
     if program.settings.asynchronous.schedule == "global":
         algorithm = schedules.following(algorithm, step, count)
     else:

@@ -75,10 +75,6 @@ class StepClock:
             self._seconds += time.perf_counter() - self._resumed
         self._running = False
 
-    def resume(self) -> None:
-        """Restarts the clock at once after `pause`, so that the next step is timed too."""
-        self._running, self._resumed = self._all > self._skip, time.perf_counter()
-
     def lap(self) -> float:
         """Returns the steps per second since the previous call.
 

@@ -197,6 +197,7 @@ class BatchClock(StepClock):
         self._step_began = time.perf_counter()
 
     def resume(self) -> None:
+        """Restarts the clock at once after `pause`, so that the next step is timed too."""
         self._running = True
         self._resumed = time.perf_counter()
 

@@ -12,7 +12,6 @@ from jaxdec.config import serialization
 from jaxdec.config.factories import differences, make_schedule
 from jaxdec.data import ranges
 from jaxdec.distributed import hosts
-from jaxdec.distributed.placement import Placement
 from jaxdec.errors import ConfigError
 from jaxdec.loop.resuming import conversion, node_labels
 from jaxdec.run.program import Program
@@ -190,27 +189,6 @@ def resumed_state(
         )
     note("; ".join([line, *converting.notes]))
     return state
-
-
-def load_resized(
-    source: Source, like: TrainState, placement: Placement, rule: str
-) -> tuple[TrainState, str]:
-    """Reads a checkpoint for a given number of nodes, without converting its optimizer state.
-
-    Args:
-      source: The workdir and step of the checkpoint.
-      like: A state with the target shapes, dtypes and shardings.
-      placement: The placement of this run's nodes.
-      rule: How to go from m saved nodes to n. With "mean", every node gets the mean model and mean
-        optimizer state. With "nearest", node i gets the state of node ⌊i · m/n⌋.
-
-    Returns:
-      The state, and a description of the applied rule for the log.
-    """
-    saved = StoredState(source.folder, source.step)
-    sources, how = source_nodes(saved.nodes, placement.n, rule)
-    saved.verify()
-    return saved.restore(like, sources), how
 
 
 def source_nodes(before: int, n: int, rule: str) -> tuple[list[int] | None, str]:
