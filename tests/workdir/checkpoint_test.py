@@ -53,11 +53,15 @@ def _config(**fields):
     return config
 
 
+def _newest_state(folder):
+    """The state in a run's newest checkpoint, as Orbax reads it."""
+    newest = folder / "checkpoints" / str(max(stored.steps(folder)))
+    return ocp.StandardCheckpointHandler().restore(epath.Path(newest / "state"))
+
+
 def _params(folder):
     """Every array of a run's newest checkpoint, as bytes."""
-    newest = folder / "checkpoints" / str(max(stored.steps(folder)))
-    restored = ocp.StandardCheckpointHandler().restore(epath.Path(newest / "state"))
-    return [np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(restored)]
+    return [np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(_newest_state(folder))]
 
 
 def _command(folder, **fields):
@@ -154,7 +158,7 @@ def test_sigterm_saves_and_the_same_call_continues(uninterrupted, tmp_path, monk
     with pytest.raises(TrainingInterruptedError, match="run the same command to resume"):
         train_and_evaluate(_config(), tmp_path)
     monkeypatch.undo()
-    assert Checkpoints(tmp_path, read_only=True).latest_step() == 33
+    assert stored.latest(tmp_path).step == 33
     train_and_evaluate(_config(), tmp_path)
     _assert_same_end(tmp_path, uninterrupted)
 
@@ -163,7 +167,7 @@ def test_sigterm_saves_and_the_same_call_continues(uninterrupted, tmp_path, monk
 def test_a_half_written_checkpoint_is_never_picked_up(uninterrupted, unsummarized):
     newest = unsummarized / "checkpoints" / "60"
     newest.rename(newest.with_name("60.orbax-checkpoint-tmp-1"))
-    assert Checkpoints(unsummarized, read_only=True).latest_step() == 50
+    assert stored.latest(unsummarized).step == 50
     train_and_evaluate(_config(), unsummarized)
     _assert_same_end(unsummarized, uninterrupted)
     assert not list((unsummarized / "checkpoints").glob("*tmp*"))  # nor does it stay for ever
@@ -243,10 +247,8 @@ def test_the_nearest_rule_copies_nodes(nodes, uninterrupted, tmp_path, capsys):
     train_and_evaluate(config, tmp_path)
     said = " ".join(capsys.readouterr().out.split())
     assert f"each of {nodes} nodes starts from the nearest of the 8" in said
-    ours, theirs = (
-        Checkpoints(folder, read_only=True)._manager.restore(step)["state"]["params"]
-        for folder, step in ((tmp_path, 62), (uninterrupted, 60))
-    )
+    assert [stored.latest(folder).step for folder in (tmp_path, uninterrupted)] == [62, 60]
+    ours, theirs = (_newest_state(folder)["params"] for folder in (tmp_path, uninterrupted))
     chosen = [i * 8 // nodes for i in range(nodes)]
     for left, right in zip(jax.tree.leaves(ours), jax.tree.leaves(theirs), strict=True):
         np.testing.assert_array_equal(left, np.asarray(right)[chosen])

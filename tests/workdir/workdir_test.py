@@ -10,8 +10,7 @@ import jaxdec
 from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.loop.reporting.metrics import read_records
 from jaxdec.trainer.trainer import train_and_evaluate
-from jaxdec.workdir import checksums, lock, workdir
-from jaxdec.workdir.checkpoint import Checkpoints
+from jaxdec.workdir import checksums, lock, stored, workdir
 
 pytestmark = pytest.mark.usefixtures("quick_retries")
 
@@ -58,7 +57,7 @@ def test_the_only_checkpoint_is_not_given_up(stopped):
         _largest(stopped / "checkpoints" / str(step)).write_bytes(b"")
     with pytest.raises(CheckpointError, match=r"is damaged: .* does not match its checksum"):
         train_and_evaluate(_config(), stopped)
-    assert Checkpoints(stopped, read_only=True).latest_step() == 3
+    assert stored.latest(stopped).step == 3
 
 
 @pytest.mark.slow
