@@ -2,9 +2,11 @@
 
 import ast
 import contextlib
+import gc
 import importlib.util
 import pkgutil
 import sys
+from collections.abc import Callable
 from typing import NamedTuple
 
 import jaxdec
@@ -86,7 +88,15 @@ def main() -> int | None:
     sys.argv = [f"jaxdec-{name}", *words]
     # Importing JAX takes seconds, and a job can be preempted meanwhile.
     with signals.retry_on_sigterm() if name == "train" else contextlib.nullcontext():
-        return pkgutil.resolve_name(f"{command.module}:{command.function}")()
+        return _imported(command)()
+
+
+def _imported(command: Command) -> Callable[[], int | None]:
+    gc.disable()  # Imports leave little garbage, and searching for it takes a fifth of their time.
+    try:
+        return pkgutil.resolve_name(f"{command.module}:{command.function}")
+    finally:
+        gc.enable()
 
 
 def overview() -> str:
