@@ -202,6 +202,8 @@ def test_runs_have_their_own_data_and_are_batched_if_their_loss_is_the_same(
     added = [{"leak": leak}, {"leak": leak, "seed": 1, RATE: 0.2}]
     assert_rows_are_those_of_train(added, tmp_path)
     assert {count for _, count in steps} == {together}
+    # Finished runs share no memo, so this checks each run's fingerprint against its own task.
+    sweeps.sweep(read(added), tmp_path / "sweep")
 
 
 @pytest.mark.slow
