@@ -66,12 +66,12 @@ class Table(NamedTuple):
         return "\n".join(lines).rstrip()
 
     def as_latex(self) -> str:
-        """Returns a tabular that needs the package booktabs. The footer is a paragraph after it."""
+        """Returns a tabular that needs the package booktabs. Its small type fits seven columns."""
         header, *rows = [" & ".join(line) + r" \\" for line in [self.header, *self.rows]]
         begin = f"\\begin{{tabular}}{{@{{}}{'l' * len(self.header)}@{{}}}}"
         lines = [begin, r"\toprule", header, r"\midrule", *rows, r"\bottomrule", r"\end{tabular}"]
-        footer = [f"\\par\\smallskip{{\\footnotesize {' '.join(self.footer)}\\par}}"]
-        return "\n".join(lines + footer * bool(self.footer))
+        lines += [r"\par\smallskip", *self.footer] if self.footer else []
+        return "\n".join([r"{\footnotesize\setlength{\tabcolsep}{3pt}", *lines, r"\par}"])
 
     def escaped(self, escape: Callable[[str], str]) -> "Table":
         """Returns the table with `escape` applied to each text, which is put on one line."""
