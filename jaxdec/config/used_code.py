@@ -25,7 +25,7 @@ _REFLECTIVE |= {"__dict__", "__subclasses__", "__init_subclass__", "import_modul
 _REFLECTIVE |= {"by_name", "NAMES", "TABLE"}
 _HARMLESS = {*sys.stdlib_module_names, "jax", "jaxdec", "flax", "optax", "numpy", "networkx"}
 # The config that a run saves has all that these functions set, whatever their decorators.
-_OF_CONFIG = ("get_config", "sweep")
+_OF_CONFIG = frozenset({"get_config", "sweep"})
 
 
 class _Statement(NamedTuple):
@@ -84,7 +84,7 @@ def _used(sources: Sequence[str], roots: frozenset[str], modules: frozenset[str]
     names, used = set(roots), set[_Statement]()
     while new := {x for x in statements if x.defines is None or x.defines & names} - used:
         if any(x.is_reflective or x.passes & module_names for x in new):
-            return [x.text for x in statements]
+            names.update(*((x.defines or set()) - _OF_CONFIG for x in statements))
         used |= new
         names.update(*(x.reads for x in new))
     return [x.text for x in statements if x in used]

@@ -57,3 +57,6 @@ def test_a_function_named_sweep_counts_if_a_method_calls_it():
 def test_code_that_may_reach_any_name_depends_on_all(call):
     source = FILE.replace("helpers.load()", call)
     assert digest("dsgd", source, HELPERS) != digest("dsgd", source, HELPERS.replace("2", "5"))
+    assert digest("dsgd", source, HELPERS) == digest(
+        "dsgd", source.replace("add(R", "f(R"), HELPERS
+    )
