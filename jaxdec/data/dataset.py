@@ -449,7 +449,10 @@ class NodeBatches:
     @functools.cached_property
     def _block(self) -> Callable[[int], np.ndarray]:
         """Returns the indices [nodes, steps, batch_size] of the examples in a block of steps."""
-        return functools.lru_cache(8)(lambda block: np.array(self._chosen(block * _BLOCK, _BLOCK)))
+        fitting = 2**22 // (len(self._nodes) * _BLOCK * self._batch_size)
+        return functools.lru_cache(max(8, fitting))(
+            lambda block: np.array(self._chosen(block * _BLOCK, _BLOCK))
+        )
 
     def _rows_of(self, nodes: np.ndarray, chosen: np.ndarray) -> Batch:
         """Returns one batch for each of `nodes`, whose examples are in that row of `chosen`."""

@@ -1,4 +1,4 @@
-"""Compares AD-PSGD in one compiled loop with the replicas that real workers use."""
+"""Compares asynchronous simulations in one compiled loop with the replicas of real workers."""
 
 import flax.linen as nn
 import jax
@@ -8,6 +8,7 @@ import pytest
 
 import jaxdec
 from jaxdec.engines.simulator import tape
+from jaxdec.run.run_data import RunData
 
 X = np.random.default_rng(0).normal(size=(100, 3)).astype(np.float32)
 # An exchange takes about as long as a gradient, so that they often overlap.
@@ -15,6 +16,7 @@ CLOCK = {"seconds": 1.0, "spread": 0.3, "latency": 0.8}
 CASES = {
     "delta": {"asynchronous": {"slow_factor": 4.0, "schedule": "global"}},
     "strict": {"asynchronous": {"mode": "strict"}, "topology": "complete_bipartite"},
+    "server": {"engine": "spmd", "steps": 12, "clock": CLOCK | {"method": "parameter_server"}},
     "own data": {"train": jaxdec.each_node(lambda node: X[node * 10 : node * 11 + 17])},
     "bfloat16": {"wire_dtype": "bfloat16", "steps": 3},  # Rounding soon amplifies differences.
     "int8": {"wire_dtype": "int8", "steps": 3},
@@ -40,12 +42,14 @@ def fit(**fields):
 
 @pytest.mark.slow
 @pytest.mark.gpu("delta")
-@pytest.mark.weekly("strict", "bfloat16")
+@pytest.mark.weekly("strict", "bfloat16", "int8")
 @pytest.mark.parametrize("case", CASES)
 def test_a_tape_computes_what_replicas_do(case, monkeypatch):
     calls, play = [], tape.Tape.play
     monkeypatch.setattr(tape.Tape, "play", lambda self: calls.append(None) or play(self))
-    expected = fit(**CASES[case], disable_passes="step_loop")
+    with monkeypatch.context() as patch:  # The batches then come from the real workers' readers.
+        patch.setattr(RunData, "reads_table", False)
+        expected = fit(**CASES[case])
     assert not calls
     found = fit(**CASES[case])
     assert calls

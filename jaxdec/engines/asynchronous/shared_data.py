@@ -1,8 +1,10 @@
 """Lets all training data count equally, however fast each worker is, or warns that it cannot."""
 
 import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, SupportsIndex
+
+import numpy as np
 
 from jaxdec.data import Batch, prefetch
 from jaxdec.data.dataset import NodeBatches, StepsPlan
@@ -52,6 +54,13 @@ class Rotation:
 
     def _source(self, step: int) -> Any:
         return self._of_node((self._worker + step) % self._nodes)
+
+
+def table_reader(run_data: RunData) -> Callable[[np.ndarray, np.ndarray], Batch]:
+    """Returns a function `(workers, numbers)` that stacks these batches of data that are arrays."""
+    n, turns = run_data.settings.nodes, rotates(run_data)
+    source = run_data.node_batches(None, run_data.settings.steps * n)
+    return lambda workers, numbers: source.at(numbers, (workers + turns * numbers) % n)
 
 
 class _RotatingPlan(StepsPlan):

@@ -99,15 +99,17 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
     name = config.clock.method
     if name in ("allreduce", "dpsgd"):
         return Method(cluster, _steps(config, cluster))
-    replicas: list[Replica] = [TimingOnlyReplica() for _ in range(n)]
+    count = 1 if name == "parameter_server" else n
+    replicas: list[Replica] = [TimingOnlyReplica() for _ in range(count)]
     gradient: Gradient = no_gradient
     first = 0 if start is None else int(start.step)
     taped = None
     if run is not None:
         start = start or run.program.initial_state()
-        taped = tape.make(run, start) if name == "ad_psgd" else None
+        # What wait-free workers send depends on their models.
+        taped = None if name == "wait_free" else tape.make(run, start, count)
         if taped is None:
-            replicas, gradient = _workers(run, start, first)
+            replicas, gradient = _replicas(run, start, count), _gradient(run, first)
         else:
             replicas, gradient = list(taped.replicas), taped.gradient
 
@@ -154,19 +156,27 @@ def _cluster(config: ConfigDict, program: Program | None) -> Cluster:
     return Cluster(n, times, nics, size)
 
 
-def _workers(run: Run, start: TrainState, first: int) -> tuple[list[Replica], Gradient]:
-    """Returns the replicas, and a function that computes a worker's gradient on its next batch."""
-    update, gradient_fn = build.make_update_fn(run.program), make_gradient_fn(run.program)
+def _replicas(run: Run, start: TrainState, count: int) -> list[Replica]:
+    update, first = build.make_update_fn(run.program), int(start.step)
     sharding = shardings.worker_shardings(jax.local_devices(), run.config.mesh.data)[0]
-    workers = range(run.config.nodes)
-    replicas = [build.replica(run.settings, update, start, i, first, sharding) for i in workers]
+    return [build.replica(run.settings, update, start, i, first, sharding) for i in range(count)]
+
+
+def _gradient(run: Run, first: int) -> Gradient:
+    """Returns a function that computes a worker's gradient on its next batch."""
+    gradient_fn = make_gradient_fn(run.program)
     rotates = shared_data.rotates(run.data)
-    batches = [build.batches(run.data, i, first, rotates=rotates) for i in workers]
+    batches = [build.batches(run.data, i, first, rotates=rotates) for i in range(run.config.nodes)]
+    # Threads that read ahead would cost more than taking a few rows of arrays.
+    read = shared_data.table_reader(run.data) if run.data.reads_table else None
 
     def gradient(worker: int, model: Model, number: int) -> tuple[PyTree, PyTree, PyTree]:
-        return gradient_fn(worker, model, next(batches[worker]), number)
+        if read is None:
+            return gradient_fn(worker, model, next(batches[worker]), number)
+        batch = jax.tree.map(lambda x: x[0], read(np.array([worker]), np.array([number])))
+        return gradient_fn(worker, model, batch, number)
 
-    return replicas, gradient
+    return gradient
 
 
 def _steps(config: ConfigDict, cluster: Cluster) -> Iterator[Applied]:

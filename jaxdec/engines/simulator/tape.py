@@ -1,4 +1,4 @@
-"""Computes many events of simulated AD-PSGD in one call, because a call takes longer than an event.
+"""Computes many events of an asynchronous simulation in one call, which takes less time than many.
 
 The order of the events does not depend on the models. The simulation therefore only notes them on a
 tape, on which a model is the index of a row in arrays that hold the models of all workers.
@@ -27,12 +27,11 @@ from jaxdec.workdir.state import TrainState
 from jaxdec.xla import donation, small_programs
 from jaxdec.xla.jaxprs import has_convolution
 
-MAX_BYTES = 2**28  # The weights of all workers, of which a tape holds `_ROWS` copies.
-_ROWS = 3  # A worker has its current model, the one that it has read, and the one that it has sent.
+MAX_BYTES = 2**28  # The weights of all workers, of which a tape holds up to three copies.
 _STEPS = 10  # A call takes at most this many steps, so that Ctrl-C acts promptly.
 
 
-def make(run: Run, start: TrainState) -> "Tape | None":
+def make(run: Run, start: TrainState, count: int) -> "Tape | None":
     """Returns a tape if the models fit on it, the data are arrays, and a loop is faster."""
     settings, program = run.settings, run.program
     fits = weight_bytes(program.model, settings.nodes) <= MAX_BYTES and settings.mesh.data == 1
@@ -41,7 +40,7 @@ def make(run: Run, start: TrainState) -> "Tape | None":
     play, equations = _player(program, start)
     if program.placement.platform == "cpu" and has_convolution(equations):
         return None  # They can take ten times as long inside a loop.
-    return Tape(run, start, play)
+    return Tape(run, start, count, play)
 
 
 class Tape:
@@ -50,19 +49,21 @@ class Tape:
     Args:
       run: What the workers train.
       start: Their initial state, which stays intact.
+      count: The number of replicas: one for each worker, or only the parameter server's.
       play: The function from `_player`.
 
     Attributes:
       replicas: The stand-ins for the workers' models, which the simulation reads and changes.
     """
 
-    def __init__(self, run: Run, start: TrainState, play: Callable[..., Any]):
+    def __init__(self, run: Run, start: TrainState, count: int, play: Callable[..., Any]):
         program, n = run.program, run.settings.nodes
-        self.replicas = [_Rows(self, worker) for worker in range(n)]
-        self._source = run.data.node_batches(None, run.settings.steps * n)
-        self._rotates = shared_data.rotates(run.data)
+        # A replica has its current model, the one that it has sent, and one for each reader.
+        each, first = 2 + n // count, int(start.step)
+        self.replicas = [_Rows(self, i, each, first) for i in range(count)]
+        self._read = shared_data.table_reader(run.data)
         self._frozen = jax.device_put(program.model.frozen)
-        self._state = _with_rows(start, np.arange(_ROWS * n) // _ROWS)
+        self._state = _with_rows(start, np.arange(count).repeat(each), np.arange(count))
         self._play = play
         fitting = CALL_BYTES // max(1, tree_bytes(program.batches[0]))
         self._capacity = max(2, min(fitting, _STEPS * n))
@@ -73,7 +74,7 @@ class Tape:
     def gradient(self, worker: int, model: Model, number: int) -> tuple[PyTree, PyTree, PyTree]:
         """Stands in for a gradient. Its metrics are empty until `play`."""
         metrics: dict[str, float] = {}
-        return metrics, metrics, ()
+        return metrics, (metrics, worker, number), ()
 
     def note_update(self, metrics: dict[str, float], *event: int) -> None:
         """Notes a gradient and its update. `_player` describes the event."""
@@ -93,11 +94,10 @@ class Tape:
         count = len(self._updates)
         if not (count or self._averages):
             return
-        updates = _padded(self._updates, self._capacity + 1, 7)
+        updates = _padded(self._updates, self._capacity + 1, 9)
         updates[count, -1] = len(self._averages)
         workers, numbers = updates[: max(count, 1), :2].T.astype(int)
-        nodes = (workers + self._rotates * numbers) % len(self.replicas)  # As in `Rotation`.
-        batches = self._source.at(*(np.resize(x, self._capacity) for x in (numbers, nodes)))
+        batches = self._read(*(np.resize(x, self._capacity) for x in (workers, numbers)))
         averages = _padded(self._averages, 2 * self._capacity, 5)
         self._state, found = self._play(
             self._state, self._frozen, batches, updates, averages, count
@@ -110,24 +110,28 @@ class Tape:
     def state(self) -> TrainState:
         """Returns a copy of the current state of all workers."""
         self.play()
-        return _with_rows(self._state, np.array([each.current for each in self.replicas]))
+        rows = np.array([each.current for each in self.replicas])
+        return _with_rows(self._state, rows, np.arange(len(rows)))
 
 
 class _Rows(TimingOnlyReplica):
-    """A worker whose models are rows of a tape. It reads and sends them without a copy."""
+    """A replica whose models are `rows` rows of a tape. They are read and sent without a copy."""
 
-    def __init__(self, tape: Tape, worker: int):
+    def __init__(self, tape: Tape, index: int, rows: int, gradients: int):
         super().__init__()
-        self._tape, self._worker = tape, worker
-        self._own = frozenset(range(_ROWS * worker, _ROWS * (worker + 1)))
-        self.current = self._read = self._sent = _ROWS * worker
+        self._tape, self._index, self._gradients = tape, index, gradients
+        self._own = frozenset(range(rows * index, rows * (index + 1)))
+        self._reads: dict[int, int] = {}  # The row of each gradient that is being computed.
+        self.current = self._sent = rows * index
 
     def read(self, number: int) -> Model:
-        self._read = self.current
+        self._reads[number] = self.current
         return self._model
 
     def apply(self, grads: PyTree, statistics: PyTree, number: int, step: int = 0) -> None:
-        self._tape.note_update(grads, self._worker, number, step, self._read, *self._moved())
+        rows = self._reads.pop(number), *self._moved()
+        self._tape.note_update(*grads, step, self._gradients, self._index, *rows)
+        self._gradients += 1
 
     def snapshot(self, exchange: int) -> Snapshot:
         self._sent = self.current
@@ -138,7 +142,7 @@ class _Rows(TimingOnlyReplica):
 
     def _moved(self) -> tuple[int, int]:
         """Moves the current model to a row that is not in use. Returns its old and its new row."""
-        old, self.current = self.current, min(self._own - {self._read, self._sent})
+        old, self.current = self.current, min(self._own - {self._sent, *self._reads.values()})
         return old, self.current
 
 
@@ -147,9 +151,9 @@ def _player(program: Program, start: TrainState) -> tuple[Callable[..., Any], li
 
     The second result is the equations of one update.
 
-    An update is (worker, number of its gradient, step, row that was read, old row, new row, number
-    of earlier averages). An average is (exchange, row that was sent, row that was received, old
-    row, new row).
+    An update is (worker, number of its gradient, step, number of the replica's update, replica, row
+    that was read, old row, new row, number of earlier averages). An average is (exchange, row that
+    was sent, row that was received, old row, new row).
     """
     settings, shared = program.settings, program.settings.shared_state
     gradient, pairing = make_pure_gradient(program), build.pairwise_average(settings)
@@ -157,10 +161,10 @@ def _player(program: Program, start: TrainState) -> tuple[Callable[..., Any], li
 
     @jax.jit
     def applied(read: Any, model: Model, frozen: PyTree, batch: PyTree, event: jax.Array) -> Any:
-        worker, number, step = event[:3]
+        worker, number, step, count = event[:4]
         metrics, grads, statistics = gradient(*read, frozen, batch, worker, number)
         changes = grads, read[1], statistics
-        return replica.updated(update, shared, model, *changes, step, number), metrics
+        return replica.updated(update, shared, model, *changes, step, count), metrics
 
     def average(events: jax.Array, i: jax.Array, rows: Any) -> Any:
         exchange, own, other, old, new = events[i]
@@ -175,19 +179,19 @@ def _player(program: Program, start: TrainState) -> tuple[Callable[..., Any], li
     def play(state: Any, frozen: Any, batches: Any, updates: Any, averages: Any, count: Any) -> Any:
         def prepared(i: Any, done: Any, rows: Any, opt_states: PyTree) -> Any:
             """Computes the averages that precede update `i`, and reads the models for it."""
-            worker, _, _, read, old, _, earlier = updates[i]
+            *_, owner, read, old, _, earlier = updates[i]
             rows = lax.fori_loop(done, earlier, functools.partial(average, averages), rows)
             params, statistics = _take(rows, old)
-            model = Model(params, _take(opt_states, worker), statistics)
+            model = Model(params, _take(opt_states, owner), statistics)
             return rows, opt_states, (_take(rows, read), model)
 
         # XLA would copy the arrays of all workers if an iteration read them before it wrote them.
         def body(i: jax.Array, carry: Any) -> Any:
             (rows, opt_states, models), found = carry
-            worker, *_, new, done = updates[i]
+            *_, owner, _, _, new, done = updates[i]
             model, metrics = applied(*models, frozen, _take(batches, i), updates[i])
             rows = _put(rows, new, (model.params, model.statistics))
-            opt_states = _put(opt_states, worker, model.opt_state)
+            opt_states = _put(opt_states, owner, model.opt_state)
             return prepared(i + 1, done, rows, opt_states), _put(found, i, metrics)
 
         found = jax.tree.map(lambda x: jnp.zeros(len(updates), x.dtype), traced.out_info[1])
@@ -196,7 +200,7 @@ def _player(program: Program, start: TrainState) -> tuple[Callable[..., Any], li
         return TrainState(state.step, params, statistics, opt_states), found
 
     one = jax.eval_shape(_take, Model(start.params, start.opt_state, start.statistics), 0)
-    event = jax.ShapeDtypeStruct((7,), np.int32)
+    event = jax.ShapeDtypeStruct((9,), np.int32)
     inputs = program.model.frozen, program.batches[0], event
     traced = applied.trace((one.params, one.statistics), one, *inputs)
     platform = program.placement.platform
@@ -205,11 +209,11 @@ def _player(program: Program, start: TrainState) -> tuple[Callable[..., Any], li
 
 
 @jax.jit
-def _with_rows(state: TrainState, rows: jax.Array) -> TrainState:
-    """Returns a copy of `state` with only these rows of the parameters and statistics."""
+def _with_rows(state: TrainState, rows: jax.Array, owners: jax.Array) -> TrainState:
+    """Copies some `rows` of the parameters and statistics, and the optimizer states of `owners`."""
     params, statistics = jax.tree.map(lambda x: x[rows], (state.params, state.statistics))
-    step, opt_state = jax.tree.map(jnp.copy, (state.step, state.opt_state))
-    return TrainState(step, params, statistics, opt_state)
+    opt_state = jax.tree.map(lambda x: x[owners], state.opt_state)
+    return TrainState(jnp.int32(0), params, statistics, opt_state)
 
 
 def _padded(events: list[tuple[int, ...]], length: int, width: int) -> np.ndarray:
