@@ -58,6 +58,7 @@ def test_tables_of_throughput_are_the_results():
         ("input", "cost"),
         ("trans_de_en", "packing"),
         ("ad_psgd", "many_workers"),
+        ("small_runs", "features"),
         ("vision_variety", "detection.run"),
     ],
 )
