@@ -4,7 +4,6 @@ import dataclasses
 from collections.abc import Iterator
 
 import numpy as np
-from scipy import special
 
 DISTRIBUTIONS = ("lognormal", "normal", "exponential", "empirical")
 
@@ -56,8 +55,10 @@ class Compute:
                 return m * np.exp(variance**0.5 * z - variance / 2)
             case "normal":
                 return np.maximum(m + s * z, 0.0)
-            case "exponential":
-                return m - s - s * special.log_ndtr(-z)
+        from scipy import special  # Slow to import.
+
+        if self.distribution == "exponential":
+            return m - s - s * special.log_ndtr(-z)
         found = np.sort(self.samples)
         found = np.maximum(m + (found - found.mean()) * (s / found.std()), 0.0)
         places = (special.ndtr(z) * len(found)).astype(int)
