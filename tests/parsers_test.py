@@ -15,6 +15,7 @@ from jaxdec.engines.asynchronous.replica import KINDS, Events
 from jaxdec.errors import ConfigError
 from jaxdec.planning.audit import targets
 from jaxdec.planning.runtime import profile, traces
+from jaxdec.runtime_model.network import LEAST_USUAL_RATE
 from jaxdec.xla import hlo
 from tests.support.hlo_samples import GPU, TPU, TPU_LOOP
 
@@ -70,9 +71,10 @@ def test_invalid_rates(written):
 
 
 amounts = st.floats(1e-9, 1e15) | st.integers(1, 10**15)
+rates = amounts.filter(lambda x: x >= LEAST_USUAL_RATE)  # Lower ones need a unit.
 shares = st.floats(0.001, 1)
 links = st.fixed_dictionaries(
-    {"bandwidth": amounts | st.just("25Gbit/s")},
+    {"bandwidth": rates | st.sampled_from(["25Gbit/s", "9600bit/s"])},
     optional={"latency": st.floats(0, 9), "permute": shares, "all_reduce_latency": st.none()},
 )
 profiles = st.fixed_dictionaries(

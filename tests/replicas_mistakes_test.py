@@ -128,7 +128,7 @@ def test_a_frozen_base_is_reported_and_is_not_sent_after_the_advice():
 @pytest.mark.parametrize(
     ("leftover", "advice"),
     [
-        (mean_gradients(NODES.gossip), "mean_gradients is inside .* remove it"),
+        (mean_gradients(NODES.gossip), "mean_gradients inside .* remove it"),
         (scale_by_node_adam(16), "4 times too large; use optax.scale_by_adam"),
     ],
     ids=["mean_gradients", "scale_by_node_adam"],

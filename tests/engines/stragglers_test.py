@@ -44,7 +44,7 @@ def make_run(model=MODEL, loss=loss, **fields):
 
 
 def taken(run, worker, count, first=0, rotates=True):
-    batches = build.batches(run, worker, first, rotates=rotates)
+    batches = build.batches(run.data, worker, first, rotates=rotates)
     return np.array([np.array(x) for x in itertools.islice(batches, count)])
 
 
@@ -120,9 +120,8 @@ def test_optax_schedules_follow_the_run(optimizer, schedule, steps, moved):
         asynchronous={"schedule": schedule},
     )
     sharding = shardings.on(jax.devices()[0])
-    replica = build.replica(
-        run, build.make_update_fn(run), run.program.initial_state(), 0, 0, sharding
-    )
+    update = build.make_update_fn(run.program)
+    replica = build.replica(run.settings, update, run.program.initial_state(), 0, 0, sharding)
     before, _, statistics = replica.model
     for number, step in enumerate(steps):
         replica.apply(jax.tree.map(jnp.ones_like, before), statistics, number, step)
@@ -132,7 +131,7 @@ def test_optax_schedules_follow_the_run(optimizer, schedule, steps, moved):
 
 def test_a_counter_that_may_hide_a_schedule_is_named():
     with pytest.warns(UserWarning, match="does not reach a schedule in ProdigyState"):
-        build.make_update_fn(make_run(optimizer=optax.contrib.prodigy(RATE)))
+        build.make_update_fn(make_run(optimizer=optax.contrib.prodigy(RATE)).program)
 
 
 def test_a_checkpoint_writes_only_the_new_events(tmp_path):
@@ -161,12 +160,12 @@ def test_a_stored_trace_in_pieces_opens():
 
 
 def test_a_result_that_may_not_fit_is_announced(monkeypatch):
-    run = make_run(np.zeros(1000, np.float32), lambda w, x: w.sum())
+    program = make_run(np.zeros(1000, np.float32), lambda w, x: w.sum()).program
     hosts = [(f"host{rank // 4}", rank) for rank in range(128)]
     monkeypatch.setattr(mpi_result.limits, "host_memory", lambda: 4e6)
     with pytest.warns(UserWarning, match="128 models .* 0.0041 GB .* on host1; pass a workdir"):
-        mpi_result.warn_if_too_large(run, types.SimpleNamespace(rank=4, size=128, hosts=hosts))
-    mpi_result.warn_if_too_large(run, types.SimpleNamespace(rank=0, size=8, hosts=hosts[:8]))
+        mpi_result.warn_if_too_large(program, types.SimpleNamespace(rank=4, size=128, hosts=hosts))
+    mpi_result.warn_if_too_large(program, types.SimpleNamespace(rank=0, size=8, hosts=hosts[:8]))
 
 
 @pytest.mark.parametrize("steps", [2, 50])

@@ -446,7 +446,7 @@ PERMUTED_MODELS = {"da_dmsgd": 2, "gradient_tracking": 2}
 def _compiled_step(key, topology, phase, params, *, wire=None, mesh=None, specs=None):
     """Returns the optimized HLO of one training step on a mesh."""
     name, hyperparameters = execution_modes.ALGORITHMS[key]
-    gossip = jaxdec.Gossip(topology, wire_dtype=wire)
+    gossip = jaxdec.Gossip(topology, wire_dtype=wire, allow_unstable=True)
     tx = jaxdec.algorithms.by_name(name, gossip, learning_rate=0.1, **hyperparameters)
 
     def step(state, x, *, phase):

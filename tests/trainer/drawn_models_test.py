@@ -211,6 +211,7 @@ def refusals(case):
     lacks_mode = has_mode and case.form != "nnx" and not case.takes_train
     reasons = {
         "need one gradient per example": case.optimizer in PRIVATE,
+        "which Flax's FP8 layers lack": "fp8" in kinds and case.optimizer == "sophia",
         "would undo every average": not case.all_reduces,
         "set learned_state='shared'": "codebook" in kinds and case.learned_state is None,
         "give the loss the argument train": lacks_mode,

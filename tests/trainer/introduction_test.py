@@ -73,12 +73,10 @@ def test_a_users_own_rate_is_neither_guessed_nor_replaced():
 def test_a_run_begins_with_what_it_trains(tmp_path):
     fields = "steps=24 nodes=2 model.hidden=4 algorithm=allreduce wire_dtype=bfloat16"
     flags = (f"--config.{x}" for x in fields.split())
-    with pytest.warns(UserWarning, match="algorithm.optimizer=adamw"):
-        done = runs.call("train", "--config=quickstart", f"--workdir={tmp_path}", *flags)
+    done = runs.call("train", "--config=quickstart", f"--workdir={tmp_path}", *flags)
     assert done.stdout.splitlines()[1:5] == [
         "task: mlp on digits, 1,437 training examples",
-        "optimizer: momentum SGD, learning_rate=0.003 (cosine after 2 warm-up steps), "
-        "weight_decay=0.01",
+        "optimizer: adamw, learning_rate=0.003 (cosine after 2 warm-up steps), weight_decay=0.01",
         "length: 24 steps of 128 examples (64 per node), 2.14 epochs",
         "wire format: bfloat16",
     ]

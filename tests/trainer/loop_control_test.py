@@ -232,7 +232,7 @@ def test_allreduce_equals_a_plain_loop_on_the_pooled_batch(tx, lift):
         (dict(topology=np.ones((4, 4))), "is not stochastic"),
         (dict(topology=jaxdec.topology.ring), "pass a name, a Topology"),
         (dict(topology=nx.path_graph(3)), "topology has 3 nodes, but nodes=4"),
-        (dict(algorithm="allreduce", optimizer="dsgd"), "name two algorithms"),
+        (dict(algorithm="dmsgd", optimizer="dsgd"), "name two algorithms"),
         (dict(algorithm="allreduce", optimizer=lambda gossip: 0), "needs an optax transform"),
         (dict(callbacks=[jaxdec.KeepBest]), "must be a list of functions"),
         (dict(callbacks=[jaxdec.KeepBest("val/loss")]), "did you mean eval/loss"),

@@ -241,6 +241,11 @@ def test_fp8_scales_among_plain_variables_are_not_trained():
     close(layer["input_amax_history"], [abs(X).max()] * 2)
 
 
+def test_sophia_is_refused_for_fp8_layers():
+    with pytest.raises(ConfigError, match="second derivatives, which Flax's FP8 layers lack"):
+        fit(nn.Dense(1, dot_general_cls=FP8), lambda m, x: m(x).mean(), optax.contrib.sophia(0.1))
+
+
 def test_fp8_scales_that_a_vmap_shares_are_refused():
     shared = nn.vmap(nn.Dense, variable_axes={True: None}, split_rngs={"params": False})
     with pytest.raises(ConfigError, match="give each item of a vmap its own scales"):

@@ -667,7 +667,7 @@ def test_the_mean_model_may_be_evaluated_on_a_part_of_the_test_split():
     )
     assert found["eval/accuracy"] == pytest.approx(np.mean(logits.argmax(-1) == batch["labels"]))
     whole = build(_config(lift="simulate", eval_examples=5000)).evaluator.create()
-    assert sum(len(batch["labels"]) for batch in whole.batches) == 360
+    assert sum(len(batch["labels"]) for batch in whole.test_sets[""]) == 360
 
 
 def test_label_smoothing_is_of_the_training_loss():

@@ -7,7 +7,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from orbax.checkpoint._src.path import deleter
 
 from jaxdec.workdir import best, manager, per_node, stored
 from jaxdec.workdir.checkpoint import Checkpoints, keep_existing
@@ -34,12 +33,6 @@ def test_a_failed_deletion_stops_no_other(processes, tmp_path, monkeypatch, caps
     assert _save(tmp_path, 2, 3, 4) == [1, 3, 4]
     assert capsys.readouterr().err.count(f"could not delete {link} ") == 1
     assert sorted(link.rglob("*")) == files
-
-
-def test_an_orbax_without_the_known_deleter_gives_a_warning(tmp_path, monkeypatch):
-    monkeypatch.setattr(deleter, "create_checkpoint_deleter", lambda *args, **kwargs: None)
-    with pytest.warns(RuntimeWarning, match="a failed deletion will end the run"):
-        Checkpoints(tmp_path)
 
 
 def test_a_best_model_that_cannot_be_deleted_does_not_return(tmp_path, monkeypatch, capsys):

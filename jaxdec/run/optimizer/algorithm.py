@@ -19,6 +19,7 @@ from jaxdec.algorithms.keywords import STEP
 from jaxdec.algorithms.local_updates import LocalSteps, SyncSchedule
 from jaxdec.config import factories
 from jaxdec.config.settings import Settings
+from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.gossip.gossip import PUSH_SCOPE
 from jaxdec.gossip.looked_up import LookedUp
@@ -374,6 +375,11 @@ class Algorithm:
 
         `draws` says whether its update draws random numbers.
         """
+        if objective.overwritten and "obj_fn" in self.extra_args:
+            raise ConfigError(
+                "the optimizer takes obj_fn for second derivatives, which Flax's FP8 layers lack; "
+                "use another optimizer, or layers without FP8"
+            )
         is_noisy, all_reduces, exchange = draws and self.own is not None, False, self.exchange
         depends = is_noisy or objective.assigned or objective.overwritten or exchange is not None
         if not (depends or objective.has_infinite):
