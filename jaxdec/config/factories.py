@@ -32,6 +32,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.topology import Topology, functions, serialization
 from jaxdec.topology.redraw import Redrawn
+from jaxdec.xla import internals
 
 MODES = ("train", "evaluate")
 UPDATES = ("delta", "strict")  # The choices for `config.asynchronous.mode`.
@@ -266,7 +267,8 @@ def make_model(config: ConfigDict, dataset: data.Dataset, *, abstract: bool = Fa
     with as_config_error():
         if abstract:
             return nnx.eval_shape(initialized)
-        if jax.default_backend() == "cpu":
+        # An audit, and the initialization of a sharded model, only trace this function.
+        if jax.default_backend() == "cpu" and not internals.is_tracing():
             size = tree_bytes(nnx.state(nnx.eval_shape(initialized), nnx.Param))
             limits.check_host_memory(
                 f"the model {name!r}", size, "set smaller sizes in config.model"
