@@ -62,8 +62,9 @@ def label(fields: Mapping[str, Any]) -> str | None:
 
 def registered(fields: Mapping[str, Any]) -> set[str]:
     """Returns the names of the algorithms and graphs of a config that are not built in."""
-    methods = {fields["algorithm"]["name"], fields["outer"]["name"]}
-    methods -= {*table.BUILTIN, *outer.NAMES, *factories.CUSTOM_ALGORITHMS}
+    # An algorithm may be registered under the name of an outer optimizer, such as "nesterov".
+    methods = {fields["algorithm"]["name"]} | ({fields["outer"]["name"]} - {*outer.NAMES})
+    methods -= {*table.BUILTIN, *factories.CUSTOM_ALGORITHMS}
     graphs = {fields["topology"]["name"], fields["topology"]["outer"]}
     return methods | (graphs - {*topology.BUILTIN, factories.CUSTOM, factories.FUNCTION, None})
 
