@@ -149,7 +149,8 @@ def test_the_manuals_commands_survive_kills_bitwise(kills, trial, tmp_path):
 @pytest.mark.weekly(reason="tools/restarts_test.py checks MIN_HOSTS with a stand-in for mpirun")
 @pytest.mark.release
 def test_the_readme_commands_train_on_three_of_four_hosts(tmp_path):
-    blocks = re.findall(r"```sh\n(.*?)```", README.replace("\\\n", ""), re.DOTALL)
+    section = README.partition("## Train on a cluster")[2].replace("\\\n", "")
+    blocks = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
     [prepare] = re.findall("jaxdec data prepare .*", blocks[0])
     data = f"export TFDS_DATA_DIR={tmp_path}/data"
     prepare_tokens(f"{data}\n{prepare}", tmp_path)

@@ -393,13 +393,13 @@ def _probe_changes(before: Fingerprint, now: Fingerprint) -> list[str]:
     for name, found in probes.compare(before["probes"], now["probes"], moved).items():
         if found.error:
             warn(f"the {name} cannot be compared with that of the workdir: {found.error}")
+        elif found.change and (reason := before["probes"][name].get("corrected")):
+            warn(f"the {name} differs from that of the workdir, possibly only because {reason}")
         elif found.change and upgraded and found.is_random:
             warn(
                 f"the {name} differs from that of the workdir, possibly only because this JAX "
                 "version or setting draws other random numbers; the saved run is used"
             )
-        elif found.change and (reason := before["probes"][name].get("corrected")):
-            warn(f"the {name} differs from that of the workdir, possibly only because {reason}")
         elif found.change:
             changes.append(f"{name} ({found.change})")
     return changes
