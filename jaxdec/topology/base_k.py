@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from jaxdec.topology.core import Topology, check_dense, check_neighbours, rounds_from_matrices
+from jaxdec.topology.core import Topology, check_dense, check_neighbours, undirected_round
 from jaxdec.topology.static import at_least
 
 Edges = dict[tuple[int, int], float]  # Maps each undirected edge to its mixing weight.
@@ -57,7 +57,7 @@ def base_k(n: int, k: int = 1) -> Topology:
         grouped = _in_parallel([_simple(group, k) for group in groups])
         grouped += _in_parallel([_hyper_hypercube(members, k) for members in across])
         rounds = min(rounds, grouped, key=len)
-    exchanges = tuple(rounds_from_matrices([_dense(n, edges)])[0] for edges in rounds)
+    exchanges = tuple(undirected_round(n, edges) for edges in rounds)
     return Topology(f"base_k({n}, k={k})", n, exchanges)
 
 
@@ -153,10 +153,3 @@ def _in_parallel(schedules: Sequence[list[Edges]]) -> list[Edges]:
         {edge: w for rounds in schedules if r < len(rounds) for edge, w in rounds[r].items()}
         for r in range(length)
     ]
-
-
-def _dense(n: int, edges: Edges) -> np.ndarray:
-    matrix = np.zeros((n, n))
-    for (i, j), weight in edges.items():
-        matrix[i, j] = matrix[j, i] = weight
-    return matrix + np.diag(1 - matrix.sum(axis=1))

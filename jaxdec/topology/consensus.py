@@ -6,7 +6,7 @@ import numpy as np
 
 from jaxdec.topology import iteration
 from jaxdec.topology.blocks import column_error, edges, is_row_stochastic_only
-from jaxdec.topology.core import GIVEN_TOLERANCE, MAX_DENSE_NODES, Topology, is_connected
+from jaxdec.topology.core import GIVEN_TOLERANCE, MAX_DENSE_NODES, Topology, connects
 from jaxdec.topology.spectrum import DENSE
 
 
@@ -43,10 +43,8 @@ def check_connected(topology: Topology) -> None:
     if topology.means:
         return
     rounds = [edges(topology, phase) for phase in topology.distinct_phases]
-    adjacency = np.zeros((topology.n, topology.n), bool)
-    for each in rounds:
-        adjacency[each.receiver, each.source] = True
-    if not is_connected(adjacency):
+    receivers, sources, _ = map(np.concatenate, zip(*rounds, strict=True))
+    if not connects(topology.n, receivers, sources):
         raise ValueError(
             f"{topology.name} is not connected over its period: some nodes cannot reach "
             "others; add edges, or use ring or one_peer_exponential"

@@ -1,8 +1,9 @@
 """The `Topology` class, and the decomposition of mixing matrices into `ppermute` calls."""
 
+import collections
 import dataclasses
 import functools
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,7 +15,7 @@ TOLERANCE = 1e-9
 # The tolerance for user-supplied weights, which may have been rounded to float32.
 GIVEN_TOLERANCE = 1e-6
 # Larger graphs would take many minutes or many gigabytes to build or to compile.
-MAX_DENSE_NODES = 2**14  # For graphs that are built from an [n, n] table.
+MAX_DENSE_NODES = 2**14  # For graphs that are built or analysed with an [n, n] table.
 MAX_NEIGHBOURS = 2**11  # Per node, in a round that is not a global average.
 MAX_MESSAGES = 2**20  # Per matrix that is split into exchanges.
 
@@ -262,11 +263,11 @@ def check_random(name: str, period: int, messages: int) -> None:
 
 
 def check_dense(name: str, n: int) -> None:
-    """Raises ValueError if the topology `name`, which needs an [n, n] table, has too many nodes."""
+    """Raises ValueError if the topology `name`, which may need an [n, n] table, is too large."""
     if n > MAX_DENSE_NODES:
         raise ValueError(
-            f"topology {name}: n={n} exceeds the limit of {MAX_DENSE_NODES} nodes for this graph, "
-            "which needs a table of n × n entries; use fewer nodes, one_peer_exponential or ring"
+            f"topology {name}: n={n} exceeds the limit of {MAX_DENSE_NODES} nodes for this graph; "
+            "use fewer nodes, one_peer_exponential or ring"
         )
 
 
@@ -279,17 +280,20 @@ def check_neighbours(name: str, count: int) -> None:
         )
 
 
-def check_sparse(edges: Any) -> int:
-    """Checks the size of a dense or sparse Boolean adjacency matrix. Returns its largest degree."""
+def check_sparse(edges: Any) -> None:
+    """Checks the size of a dense or sparse Boolean adjacency matrix."""
     degree = int(max(edges.sum(axis=0).max(), edges.sum(axis=1).max()))
+    _check_messages(edges.shape[0], degree, int(edges.sum()))
+
+
+def _check_messages(n: int, degree: int, messages: int) -> None:
     check_neighbours("this topology", degree)
-    if (messages := int(edges.sum())) > MAX_MESSAGES:
+    if messages > MAX_MESSAGES:
         raise ValueError(
-            f"this topology of {edges.shape[0]} nodes sends {messages} messages per round, above "
-            f"the limit of {MAX_MESSAGES}; use a sparser graph, or the topology complete, which "
-            "runs as one all-reduce"
+            f"this topology of {n} nodes sends {messages} messages per round, above the limit of "
+            f"{MAX_MESSAGES}; use a sparser graph, or the topology complete, which runs as one "
+            "all-reduce"
         )
-    return degree
 
 
 def pairs_round(n: int, pairs: Iterable[tuple[int, int]], weight: float = 0.5) -> Round:
@@ -301,6 +305,19 @@ def pairs_round(n: int, pairs: Iterable[tuple[int, int]], weight: float = 0.5) -
     for i, j in pairs:
         source[i], source[j] = j, i
     return (Exchange(tuple(source), weight),)
+
+
+def undirected_round(n: int, weights: Mapping[tuple[int, int], float]) -> Round:
+    """Returns a gossip step in which the two nodes of each edge give each other its weight."""
+    both = {**weights, **{(j, i): weight for (i, j), weight in weights.items()}}
+    return _exchanges(n, dict(sorted(both.items())))
+
+
+def metropolis_round(n: int, edges: Iterable[Sequence[int]]) -> Round:
+    """Returns a gossip step with Metropolis weights. An edge may be listed more than once."""
+    distinct = {(min(edge), max(edge)) for edge in edges}
+    degree = collections.Counter(node for edge in distinct for node in edge)
+    return undirected_round(n, {(i, j): 1 / (1 + max(degree[i], degree[j])) for i, j in distinct})
 
 
 def most_exchanges(topology: Topology) -> int:
@@ -360,19 +377,24 @@ def is_connected(adjacency: np.ndarray) -> bool:
       >>> is_connected(np.ones((2, 2))), is_connected(np.eye(2))
       (True, False)
     """
-    there = adjacency != 0
-    return all(_reaches_all(edges) for edges in (there, np.ascontiguousarray(there.T)))
+    return connects(len(adjacency), *np.nonzero(adjacency))
 
 
-def _reaches_all(edges: np.ndarray) -> bool:
-    """Returns whether a breadth-first search from node 0 reaches every node."""
+def connects(n: int, heads: np.ndarray, tails: np.ndarray) -> bool:
+    """Returns whether the edges from `tails` to `heads` lead from each of n nodes to all others."""
+    return _reaches_all(n, heads, tails) and _reaches_all(n, tails, heads)
+
+
+def _reaches_all(n: int, heads: np.ndarray, tails: np.ndarray) -> bool:
+    """Returns whether a search from node 0 reaches every node. It follows each edge once."""
     # Every run calls this, and importing scipy.sparse.csgraph would slow its start.
-    reached = np.arange(len(edges)) == 0
-    newest = np.flatnonzero(reached)
-    while len(newest):
-        newest = np.flatnonzero(edges[newest].any(axis=0) & ~reached)
-        reached[newest] = True
-    return bool(reached.all())
+    successors = np.split(heads[np.argsort(tails)], np.bincount(tails, minlength=n).cumsum())
+    reached, waiting = {0}, [0]
+    while waiting:
+        new = set(successors[waiting.pop()].tolist()) - reached
+        reached |= new
+        waiting += new
+    return len(reached) == n
 
 
 def rounds_from_matrices(matrices: Sequence[np.ndarray]) -> tuple[Round, ...]:
@@ -432,17 +454,25 @@ def _repaired(matrix: np.ndarray) -> np.ndarray:
 
 
 def exchanges_of(matrix: np.ndarray) -> Round:
-    """Splits the messages that a mixing matrix requires into sets that each fit one `ppermute`.
+    """Splits the messages that a mixing matrix requires into sets that each fit one `ppermute`."""
+    support = (np.abs(matrix) > 1e-15) & ~np.eye(len(matrix), dtype=bool)
+    check_sparse(support)  # Before the messages become Python objects.
+    messages = ((i, j) for i, j in np.argwhere(support).tolist())
+    return _exchanges(len(matrix), dict(zip(messages, map(float, matrix[support]), strict=True)))
 
-    Within a set, each node sends at most once and receives at most once. The method is bipartite
-    edge colouring, with König's alternating paths.
+
+def _exchanges(n: int, messages: Mapping[tuple[int, int], float]) -> Round:
+    """Splits messages, which map (receiver, sender) to a weight, into the fewest exchanges.
+
+    The method is bipartite edge colouring, with König's alternating paths. Its result depends on
+    the order of the messages.
     """
-    n = len(matrix)
-    support = (np.abs(matrix) > 1e-15) & ~np.eye(n, dtype=bool)
-    degree = check_sparse(support)
+    ends = zip(*messages, strict=True)
+    degree = max((int(np.bincount(nodes).max()) for nodes in ends), default=0)
+    _check_messages(n, degree, len(messages))
     receives_from = [[-1] * degree for _ in range(n)]  # [receiver][colour]
     sends_to = [[-1] * degree for _ in range(n)]  # [sender][colour]
-    for i, j in np.argwhere(support).tolist():
+    for i, j in messages:
         free, wanted = sends_to[j].index(-1), receives_from[i].index(-1)
         # Swap the two colours along the alternating path that starts at i with colour `free`. The
         # path cannot reach j, which has no edge of that colour.
@@ -460,7 +490,7 @@ def exchanges_of(matrix: np.ndarray) -> Round:
     exchanges = []
     for colour in range(degree):
         source = tuple(j if (j := receives_from[i][colour]) != -1 else i for i in range(n))
-        weights = tuple(float(matrix[i, j]) if i != j else 0.0 for i, j in enumerate(source))
+        weights = tuple(messages[i, j] if i != j else 0.0 for i, j in enumerate(source))
         used = {weight for i, weight in enumerate(weights) if source[i] != i}
         exchanges.append(Exchange(source, used.pop() if len(used) == 1 else weights))
     return tuple(exchanges)

@@ -9,8 +9,7 @@ import functools
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-import numpy as np
-
+from jaxdec.topology import blocks
 from jaxdec.topology.core import Topology
 
 if TYPE_CHECKING:  # NetworkX is slow to import, and only asynchronous runs need it.
@@ -105,8 +104,10 @@ def pairs(topology: Topology) -> Pairs:
     """
     import networkx
 
-    support = np.sum([topology.matrix(phase) for phase in range(topology.period)], axis=0)
-    graph = networkx.from_numpy_array(support + support.T > 0)
+    graph = networkx.empty_graph(topology.n)
+    for phase in topology.distinct_phases:
+        receivers, sources, _ = blocks.edges(topology, phase)
+        graph.add_edges_from(zip(receivers.tolist(), sources.tolist(), strict=True))
     graph.remove_edges_from(networkx.selfloop_edges(graph))
     if topology.n < 2:
         raise ValueError("asynchronous averaging needs at least two workers; set nodes=2 or more")

@@ -222,9 +222,10 @@ def _flatten(outer: Topology, phase: int, local: int) -> Round:
             return float(weights[0]) / local
         return tuple(np.repeat(weights / local, local).tolist())
 
-    hosts = range(outer.n)
-    own = np.diag(outer.matrix(phase))
-    inside = [Exchange(over_replicas(hosts, shift), spread(own)) for shift in range(1, local)]
+    hosts, inside = range(outer.n), []
+    if local > 1:
+        own = spread(np.diag(outer.matrix(phase)))
+        inside = [Exchange(over_replicas(hosts, shift), own) for shift in range(1, local)]
     between = []
     for source, weight in outer.rounds[phase]:
         for shift in range(local):

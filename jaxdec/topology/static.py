@@ -18,6 +18,7 @@ from jaxdec.topology.core import (
     check_sparse,
     is_connected,
     metropolis,
+    metropolis_round,
     mixing_weights,
     offsets_round,
     rounds_from_matrices,
@@ -131,15 +132,13 @@ def _mesh_2d(name: str, n: int, rows: int | None, wrap: bool) -> Topology:
             "of at least 2 × 2; choose n = rows × columns, or use ring"
         )
     columns = n // rows
-    adjacency = np.zeros((n, n), bool)
+    edges = []
     for i in range(n):
         row, column = divmod(i, columns)
         for r, c in ((row + 1, column), (row, column + 1)):
             if wrap or (r < rows and c < columns):
-                j = (r % rows) * columns + c % columns
-                adjacency[i, j] = adjacency[j, i] = True
-    rounds = rounds_from_matrices([metropolis(adjacency)])
-    return Topology(f"{name}({rows}x{columns})", n, rounds)
+                edges.append((i, (r % rows) * columns + c % columns))
+    return Topology(f"{name}({rows}x{columns})", n, (metropolis_round(n, edges),))
 
 
 def grid(n: int, rows: int | None = None) -> Topology:
@@ -203,9 +202,7 @@ def star(n: int) -> Topology:
     """
     at_least("star", n, 2)
     check_dense("star", n)
-    adjacency = np.zeros((n, n), bool)
-    adjacency[0, 1:] = adjacency[1:, 0] = True
-    return Topology(f"star({n})", n, rounds_from_matrices([metropolis(adjacency)]))
+    return Topology(f"star({n})", n, (metropolis_round(n, ((0, i) for i in range(1, n))),))
 
 
 def hypercube(n: int) -> Topology:
@@ -227,10 +224,8 @@ def hypercube(n: int) -> Topology:
     """
     bits = power_of_two("hypercube", n)
     check_dense("hypercube", n)
-    matrix = np.eye(n)
-    for bit in range(bits):
-        matrix[np.arange(n), np.arange(n) ^ (1 << bit)] = 1
-    return Topology(f"hypercube({n})", n, rounds_from_matrices([matrix / (bits + 1)]))
+    edges = ((i, i ^ (1 << bit)) for i in range(n) for bit in range(bits))
+    return Topology(f"hypercube({n})", n, (metropolis_round(n, edges),))
 
 
 def exponential(n: int) -> Topology:
@@ -314,8 +309,9 @@ def erdos_renyi(n: int, probability: float | None = None, seed: int = 0) -> Topo
     rng = np.random.default_rng(seed)
     for _ in range(1000):
         upper = np.triu(rng.random((n, n)) < probability, 1)
-        if is_connected(adjacency := upper | upper.T):
-            rounds = rounds_from_matrices([metropolis(adjacency)])
+        check_sparse(adjacency := upper | upper.T)
+        if is_connected(adjacency):
+            rounds = (metropolis_round(n, np.argwhere(upper).tolist()),)
             return Topology(f"erdos_renyi({n}, {probability:.3g}, seed={seed})", n, rounds)
     raise ValueError(
         f"topology erdos_renyi: no connected graph in 1000 samples with n={n}, "

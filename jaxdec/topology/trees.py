@@ -5,13 +5,7 @@ Their mixing matrices have Metropolis weights, so other algorithms can use them 
 
 import numpy as np
 
-from jaxdec.topology.core import (
-    Topology,
-    check_dense,
-    is_connected,
-    metropolis,
-    rounds_from_matrices,
-)
+from jaxdec.topology.core import Topology, check_dense, is_connected, metropolis_round
 from jaxdec.topology.static import at_least
 
 
@@ -58,9 +52,8 @@ def binary_tree(n: int) -> Topology:
 def _tree(name: str, n: int, children: int) -> Topology:
     at_least(name, n, 2)
     check_dense(name, n)
-    edges = np.zeros((n, n), bool)
-    edges[np.arange(1, n), np.arange(n - 1) // children] = True
-    return Topology(f"{name}({n})", n, rounds_from_matrices([metropolis(edges | edges.T)]))
+    edges = ((child, (child - 1) // children) for child in range(1, n))
+    return Topology(f"{name}({n})", n, (metropolis_round(n, edges),))
 
 
 def _links(topology: Topology) -> np.ndarray:

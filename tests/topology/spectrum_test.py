@@ -5,7 +5,7 @@ import pytest
 
 from jaxdec import algorithms, analysis
 from jaxdec import topology as topologies
-from jaxdec.topology import blocks, iteration, spectrum
+from jaxdec.topology import blocks, consensus, core, iteration, spectrum
 
 GRAPHS = [
     ("ring", 12, 1, {}),
@@ -135,3 +135,25 @@ def test_connection_is_that_of_directed_graphs():
     assert not topologies.is_connected(path.T)
     path[4, 0] = 1
     assert topologies.is_connected(path)
+
+
+@pytest.mark.parametrize("n", [1, 2, 3, 7, 20])
+def test_connection_over_a_period_agrees_with_a_power_of_the_adjacency_matrix(n):
+    rng = np.random.default_rng(n)
+    for _ in range(40):
+        links = (rng.random((2, n, n)) < rng.uniform(0, 3) / n) | np.eye(n, dtype=bool)
+        graph = topologies.from_matrices(links / links.sum(axis=-1, keepdims=True))
+        expected = np.linalg.matrix_power(np.float64(links.any(axis=0)), n).all()
+        assert topologies.is_connected(links.any(axis=0)) == expected
+        if expected:
+            consensus.check_connected(graph)
+        else:
+            with pytest.raises(ValueError, match="is not connected over its period"):
+                consensus.check_connected(graph)
+
+
+@pytest.mark.parametrize("name", ["base_k", "binary_tree", "grid", "hypercube", "star", "torus"])
+def test_graphs_from_edges_have_the_exchanges_of_their_matrices(name):
+    """Saved references of gossip in 2 or 4 bits depend on the order of the exchanges."""
+    graph = topologies.by_name(name, 8 if name == "hypercube" else 14)
+    assert graph.rounds == core.rounds_from_matrices([*map(graph.matrix, range(graph.period))])
