@@ -1,4 +1,4 @@
-"""Compares asynchronous simulations in one compiled loop with the replicas of real workers."""
+"""Compares asynchronous simulations in one compiled loop with those of a call for each event."""
 
 import flax.linen as nn
 import jax
@@ -20,6 +20,7 @@ CASES = {
     "own data": {"train": jaxdec.each_node(lambda node: X[node * 10 : node * 11 + 17])},
     "bfloat16": {"wire_dtype": "bfloat16", "steps": 3},  # Rounding soon amplifies differences.
     "int8": {"wire_dtype": "int8", "steps": 3},
+    "wait-free": {"engine": "spmd", "clock": CLOCK | {"method": "wait_free"}},
 }
 
 
@@ -41,12 +42,12 @@ def fit(**fields):
 
 
 @pytest.mark.slow
-@pytest.mark.gpu("delta")
-@pytest.mark.weekly("strict", "bfloat16", "int8")
+@pytest.mark.gpu("delta", "wait-free")
+@pytest.mark.weekly("strict", "bfloat16", "int8", "wait-free")
 @pytest.mark.parametrize("case", CASES)
 def test_a_tape_computes_what_replicas_do(case, monkeypatch):
-    calls, play = [], tape.Tape.play
-    monkeypatch.setattr(tape.Tape, "play", lambda self: calls.append(None) or play(self))
+    calls, note = [], tape.Tape.note_update
+    monkeypatch.setattr(tape.Tape, "note_update", lambda *args: calls.append(None) or note(*args))
     with monkeypatch.context() as patch:  # The batches then come from the real workers' readers.
         patch.setattr(RunData, "reads_table", False)
         expected = fit(**CASES[case])
@@ -67,7 +68,7 @@ def test_convolutions_stay_off_the_tape_on_a_cpu(monkeypatch):
     def convolving(w, x):
         return jax.numpy.convolve(x[0], w).sum()
 
-    monkeypatch.delattr(tape.Tape, "play")
+    monkeypatch.delattr(tape.Tape, "note_update")
     fields = dict(train=X, engine="async", clock=CLOCK, topology="chain", nodes=2, steps=1)
     result = jaxdec.fit(np.ones(2, "f"), convolving, batch_size=2, verbose=False, **fields)
     assert result.summary["steps"] == 1

@@ -14,6 +14,7 @@ from flax import nnx
 import jaxdec
 from experiments.wait_free import run as experiment
 from experiments.wait_free.run import swift
+from jaxdec.engines.simulator import wait_free_workers
 from jaxdec.engines.simulator.clock import GradientTimes
 from jaxdec.engines.simulator.timing import timed
 from jaxdec.errors import ConfigError
@@ -105,11 +106,15 @@ def three_calls(gossip):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("matrix", "link", "schedule"),
-    [(CHAIN, FAST, "global"), (CHAIN, CONGESTED, "local"), (ONE_WAY, CONGESTED, "global")],
+    ("matrix", "link", "schedule", "on_tape"),
+    [
+        (CHAIN, FAST, "global", True),
+        (CHAIN, CONGESTED, "local", False),
+        (ONE_WAY, CONGESTED, "global", True),
+    ],
     ids=["chain", "congested", "one-way"],
 )
-def test_each_call_has_its_own_mailbox(matrix, link, schedule):
+def test_each_call_has_its_own_mailbox(matrix, link, schedule, on_tape, monkeypatch):
     def update(i, count, step, x, duals, talk):
         change = pull(matrix, i, x, talk("model", lambda j: x)) if count % 3 == 2 else 0
         for j, first in talk("first", lambda j: x[:1]).items():
@@ -121,12 +126,36 @@ def test_each_call_has_its_own_mailbox(matrix, link, schedule):
         return x + change - rate * (x - TARGETS[i]), duals
 
     asynchronous = {"slow_factor": SLOW, "schedule": schedule}
-    result = fit(three_calls, link, topology=matrix, asynchronous=asynchronous)
+    monkeypatch.delattr(wait_free_workers, "OneByOne" if on_tape else "OnTape")
+    passes = {} if on_tape else {"disable_passes": ("step_loop",)}
+    result = fit(three_calls, link, topology=matrix, asynchronous=asynchronous, **passes)
     assert_matches(result, matrix, update, {}, link)
     if link is FAST:
         counts, degrees = gradients(result), np.array([1, 2, 2, 2, 1])
         numbers = counts // 3 * SIZE + counts * (1 + SIZE)
         assert result.summary["bytes_sent_per_node"] == 8 * (degrees @ numbers) / N
+
+
+@pytest.mark.slow
+@pytest.mark.weekly("step")
+@pytest.mark.filterwarnings("ignore:the optimizer communicates in a branch")
+@pytest.mark.parametrize("by", ["step", "model"])
+def test_the_phase_may_depend_on_the_worker_the_step_or_the_model(by):
+    def phase_of(worker, step, x):
+        return worker + (step if by == "step" else (x[0] > 2).astype(int))
+
+    def method(gossip):
+        def update(grads, state, x, *, step, **_):
+            phase = phase_of(jax.lax.axis_index("node"), step, x)
+            return gossip(x, phase, every=2) - 0.1 * grads, state
+
+        return Tx(lambda x: (), update)
+
+    def update(i, count, step, x, state, talk):
+        change = pull(RING, i, x, talk("model", lambda j: x)) if phase_of(i, step, x) % 2 else 0
+        return x + change - 0.1 * (x - TARGETS[i]), state
+
+    assert_matches(fit(method), RING, update, None, FAST)
 
 
 @pytest.mark.slow

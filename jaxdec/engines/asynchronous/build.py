@@ -81,11 +81,8 @@ def make_update_fn(
     shared = program.settings.schedule
     is_shared = program.settings.asynchronous.schedule == "global"
     sets_schedules = sets_schedules and is_shared
-    if sets_schedules and program.processes.is_first and (unknown := schedules.unknown_in(program)):
-        errors.warn(
-            f"asynchronous.schedule='global' does not reach a schedule in {', '.join(unknown)}, "
-            "which counts each worker's own steps; use optax.scale_by_schedule, or 'local'"
-        )
+    if sets_schedules:
+        warn_of_unknown_schedules(program)
     options = None if is_nested else worker_options(program.settings, program.placement.platform)
 
     @functools.partial(
@@ -109,6 +106,16 @@ def make_update_fn(
         return compiled(grads, opt_state, params, step, count, extra)
 
     return update
+
+
+def warn_of_unknown_schedules(program: Program) -> None:
+    """Warns if a schedule of the optimizer should follow the run's step, but may not."""
+    is_shared = program.settings.asynchronous.schedule == "global"
+    if is_shared and program.processes.is_first and (unknown := schedules.unknown_in(program)):
+        errors.warn(
+            f"asynchronous.schedule='global' does not reach a schedule in {', '.join(unknown)}, "
+            "which counts each worker's own steps; use optax.scale_by_schedule, or 'local'"
+        )
 
 
 def batches(

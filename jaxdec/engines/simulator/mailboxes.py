@@ -1,8 +1,8 @@
 """A `Gossip` for one wait-free worker, which reads and writes mailboxes instead of waiting."""
 
 import dataclasses
-from functools import partial
-from typing import Any, NamedTuple, NoReturn
+from functools import cached_property, partial
+from typing import Any, NoReturn
 
 import jax
 import jax.numpy as jnp
@@ -17,6 +17,7 @@ from jaxdec.xla.internals import trace_state
 
 # For one call of gossip, each slot's newest arrays and its weight, which is 0 until they arrive.
 Mailbox = tuple[list[Any], Any]
+EMPTY = -1  # Stands for the message of a slot at which none has arrived.
 
 
 def refuse(what: str, remedy: str, *args: Any, **kwargs: Any) -> NoReturn:
@@ -24,14 +25,36 @@ def refuse(what: str, remedy: str, *args: Any, **kwargs: Any) -> NoReturn:
     raise ConfigError(f"config.clock.method='wait_free' does not support {what}; {remedy}")
 
 
-class Call(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class Call:
     """One call of gossip in a traced update."""
 
     topology: Topology
     sources: np.ndarray  # [workers, slots]: who fills each slot of each worker.
     size: int  # The bytes of one message.
     is_due: Any  # Whether it sends in this update.
-    rows: list[jax.Array]  # The decoded arrays, with a row per slot, or one for all.
+    arrays: list[jax.Array]  # The decoded arrays, with a row per slot, or one for all.
+
+    @property
+    def slots(self) -> int:
+        return self.sources.shape[1]
+
+    @cached_property
+    def weights(self) -> np.ndarray:
+        """[workers, slots]: the mixing weight of each slot, which is 0 if nobody sends to it."""
+        left, weights = self.topology.matrix(0), np.zeros(self.sources.shape)
+        np.fill_diagonal(left, 0)
+        for slot, sources in enumerate(self.sources.T):  # A neighbour with two slots counts once.
+            links = np.arange(len(left)), sources
+            weights[:, slot], left[links] = left[links], 0
+        return weights
+
+    @cached_property
+    def rows(self) -> np.ndarray:
+        """[workers, slots]: the row of its sender's arrays that each slot gets, if they differ."""
+        of_sender = [{peer: row for row, peer in enumerate(x)} for x in self.sources.tolist()]
+        rows = [[of_sender[j].get(i, 0) for j in x] for i, x in enumerate(self.sources.tolist())]
+        return np.array(rows, np.int32)
 
 
 @jax.tree_util.register_static
@@ -54,7 +77,7 @@ class MailboxGossip(Gossip):
     def __call__(self, tree: PyTree, phase: Any = None, key: Any = None, *, every: int = 1) -> Any:
         if phase is None or trace_state() != self.trace:
             return super().__call__(tree, phase, key, every=every)
-        is_due = phase % every == every - 1
+        is_due = every == 1 or phase % every == every - 1
         own, theirs, weights = self._broadcast(tree, key, is_due)
 
         def delta(own: jax.Array, theirs: jax.Array) -> jax.Array:

@@ -1,6 +1,7 @@
 """Builds the simulation for `config.clock.method`, with or without real training."""
 
 import dataclasses
+import functools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -15,7 +16,7 @@ from jaxdec.config.settings import AlgorithmSettings
 from jaxdec.engines.asynchronous import build, shardings, shared_data
 from jaxdec.engines.asynchronous.replica import Replica
 from jaxdec.engines.node import Model, make_gradient_fn, stacked
-from jaxdec.engines.simulator import tape
+from jaxdec.engines.simulator import tape, wait_free_workers
 from jaxdec.engines.simulator.ad_psgd import (
     AdPsgd,
     Applied,
@@ -47,10 +48,10 @@ class Method:
     Attributes:
       cluster: the simulated cluster.
       events: the gradients in the order in which they are applied. Iterating runs the simulation.
-      replicas: the workers' models, or the parameter server's. A synchronous method has none.
+      replicas: the models of AD-PSGD's workers, or of the parameter server.
       asks: the neighbours that each AD-PSGD worker can ask to average models. Only workers that
         initiate averages have such neighbours. For other training methods, `asks` is empty.
-      tape: holds the models instead of `replicas`, if the events are computed many at a time.
+      tape: holds the models, if the events are computed many at a time.
     """
 
     cluster: Cluster
@@ -63,6 +64,8 @@ class Method:
         """Returns the current state of all workers, or of the parameter server."""
         if self.tape is not None:
             return self.tape.state()
+        if isinstance(self.events, WaitFree):
+            return self.events.workers.state()
         return stacked([replica.model for replica in self.replicas], 0)
 
     def save_mixing(self, folder: storage.Path) -> None:
@@ -99,15 +102,17 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
     name = config.clock.method
     if name in ("allreduce", "dpsgd"):
         return Method(cluster, _steps(config, cluster))
+    first = 0 if start is None else int(start.step)
+    if name == "wait_free":
+        run = run or refuse("timing without training", "set config.clock.timing_only=False")
+        return _wait_free(cluster, run, start or run.program.initial_state(), first)
     count = 1 if name == "parameter_server" else n
     replicas: list[Replica] = [TimingOnlyReplica() for _ in range(count)]
     gradient: Gradient = no_gradient
-    first = 0 if start is None else int(start.step)
     taped = None
     if run is not None:
         start = start or run.program.initial_state()
-        # What wait-free workers send depends on their models.
-        taped = None if name == "wait_free" else tape.make(run, start, count)
+        taped = tape.make(run, start, count)
         if taped is None:
             replicas, gradient = _replicas(run, start, count), _gradient(run, first)
         else:
@@ -118,15 +123,18 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
     if name == "parameter_server":
         del replicas[1:]
         events = ParameterServer(cluster, replicas[0], gradient, total)
-    elif name == "wait_free":
-        run = run or refuse("timing without training", "set config.clock.timing_only=False")
-        events = WaitFree(cluster, replicas, gradient, run.program)
-        replicas = events.replicas
     else:
         asks, mode = graph.pairs(factories.make_topology(config)).asks, config.asynchronous.mode
         events = AdPsgd(cluster, replicas, gradient, total, asks, mode, config.seed)
     events.start_at(first)
     return Method(cluster, events, replicas, asks, taped)
+
+
+def _wait_free(cluster: Cluster, run: Run, start: TrainState, first: int) -> Method:
+    workers = wait_free_workers.make(run, start, functools.partial(_gradient, run, first))
+    events = WaitFree(cluster, workers, run.program)
+    events.start_at(first)
+    return Method(cluster, events, tape=workers if isinstance(workers, Tape) else None)
 
 
 def _cluster(config: ConfigDict, program: Program | None) -> Cluster:

@@ -1,9 +1,10 @@
 """Computes many events of an asynchronous simulation in one call, which takes less time than many.
 
 The order of the events does not depend on the models. The simulation therefore only notes them on a
-tape, on which a model is the index of a row in arrays that hold the models of all workers.
+tape, on which a model or message is the index of a row in arrays that hold those of all workers.
 """
 
+import abc
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -31,20 +32,83 @@ MAX_BYTES = 2**28  # The weights of all workers, of which a tape holds up to thr
 _STEPS = 10  # A call takes at most this many steps, so that Ctrl-C acts promptly.
 
 
-def make(run: Run, start: TrainState, count: int) -> "Tape | None":
-    """Returns a tape if the models fit on it, the data are arrays, and a loop is faster."""
-    settings, program = run.settings, run.program
-    fits = weight_bytes(program.model, settings.nodes) <= MAX_BYTES and settings.mesh.data == 1
-    if not (fits and run.data.reads_table) or "step_loop" in settings.disable_passes:
+def suits(run: Run) -> bool:
+    """Returns whether the run allows a tape, the models fit on it, and the data are arrays."""
+    settings, model = run.settings, run.program.model
+    fits = weight_bytes(model, settings.nodes) <= MAX_BYTES and settings.mesh.data == 1
+    return fits and run.data.reads_table and "step_loop" not in settings.disable_passes
+
+
+def gains(program: Program, update: jax.stages.Traced) -> bool:
+    """Returns whether a loop is faster. On a CPU, convolutions can take ten times as long in it."""
+    return not (program.placement.platform == "cpu" and has_convolution(update.jaxpr.eqns))
+
+
+def jit(play: Callable[..., Any], program: Program, update: jax.stages.Traced) -> donation.Jit:
+    """Compiles a loop over `update`, which donates its first argument."""
+    platform = program.placement.platform
+    options = worker_options(program.settings, platform)
+    return donation.Jit(
+        play, 0, compiler_options=small_programs.options_for(update, platform, options)
+    )
+
+
+def make(run: Run, start: TrainState, count: int) -> "ReplicaTape | None":
+    """Returns a tape for `count` replicas, if it suits the run and is faster."""
+    if not suits(run):
         return None
-    play, equations = _player(program, start)
-    if program.placement.platform == "cpu" and has_convolution(equations):
-        return None  # They can take ten times as long inside a loop.
-    return Tape(run, start, count, play)
+    play, update = _player(run.program, start)
+    if not gains(run.program, update):
+        return None
+    return ReplicaTape(run, start, count, jit(play, run.program, update))
 
 
-class Tape:
-    """The models of all workers, and the events that have yet to change them.
+class Tape(abc.ABC):
+    """The updates that have yet to be computed.
+
+    Each is `width` integers, of which the first two are a worker and the number of its gradient.
+    """
+
+    def __init__(self, run: Run, width: int):
+        self._read, self._width = shared_data.table_reader(run.data), width
+        self._frozen = jax.device_put(run.program.model.frozen)
+        fitting = CALL_BYTES // max(1, tree_bytes(run.program.batches[0]))
+        self._capacity = max(2, min(fitting, _STEPS * run.settings.nodes))
+        self._updates: list[tuple[int, ...]] = []
+        self._metrics: list[dict[str, float]] = []
+
+    @abc.abstractmethod
+    def play(self) -> None:
+        """Computes the noted events, and fills in the metrics of their gradients."""
+
+    @abc.abstractmethod
+    def state(self) -> TrainState:
+        """Returns a copy of the current state of all workers."""
+
+    def note_update(self, metrics: dict[str, float], *event: int) -> None:
+        """Notes a gradient and its update."""
+        self._updates.append(event)
+        self._metrics.append(metrics)
+        if len(self._updates) == self._capacity:
+            self.play()
+
+    def _inputs(self) -> tuple[PyTree, PyTree, np.ndarray, int]:
+        """Returns the frozen weights, the batches, the padded updates, and their number."""
+        count, updates = len(self._updates), _padded(self._updates, self._capacity + 1, self._width)
+        workers, numbers = updates[: max(count, 1), :2].T.astype(int)
+        batches = self._read(*(np.resize(x, self._capacity) for x in (workers, numbers)))
+        return self._frozen, batches, updates, count
+
+    def _fill_in(self, found: PyTree) -> None:
+        """Gives the noted updates their metrics, and removes them from the tape."""
+        for name, values in jax.device_get(found).items():
+            for metrics, value in zip(self._metrics, values.tolist(), strict=False):
+                metrics[name] = value
+        self._updates, self._metrics = [], []
+
+
+class ReplicaTape(Tape):
+    """The models of AD-PSGD or a parameter server, and the events that have yet to change them.
 
     Args:
       run: What the workers train.
@@ -57,19 +121,13 @@ class Tape:
     """
 
     def __init__(self, run: Run, start: TrainState, count: int, play: Callable[..., Any]):
-        program, n = run.program, run.settings.nodes
+        super().__init__(run, 9)
         # A replica has its current model, the one that it has sent, and one for each reader.
-        each, first = 2 + n // count, int(start.step)
+        each, first = 2 + run.settings.nodes // count, int(start.step)
         self.replicas = [_Rows(self, i, each, first) for i in range(count)]
-        self._read = shared_data.table_reader(run.data)
-        self._frozen = jax.device_put(program.model.frozen)
         self._state = _with_rows(start, np.arange(count).repeat(each), np.arange(count))
         self._play = play
-        fitting = CALL_BYTES // max(1, tree_bytes(program.batches[0]))
-        self._capacity = max(2, min(fitting, _STEPS * n))
-        self._updates: list[tuple[int, ...]] = []
         self._averages: list[tuple[int, ...]] = []
-        self._metrics: list[dict[str, float]] = []
 
     def gradient(self, worker: int, model: Model, number: int) -> tuple[PyTree, PyTree, PyTree]:
         """Stands in for a gradient. Its metrics are empty until `play`."""
@@ -78,10 +136,7 @@ class Tape:
 
     def note_update(self, metrics: dict[str, float], *event: int) -> None:
         """Notes a gradient and its update. `_player` describes the event."""
-        self._updates.append((*event, len(self._averages)))
-        self._metrics.append(metrics)
-        if len(self._updates) == self._capacity:
-            self.play()
+        super().note_update(metrics, *event, len(self._averages))
 
     def note_average(self, *event: int) -> None:
         """Notes one worker's half of an exchange. `_player` describes the event."""
@@ -90,25 +145,15 @@ class Tape:
             self.play()
 
     def play(self) -> None:
-        """Computes the noted events, and fills in the metrics of their gradients."""
-        count = len(self._updates)
-        if not (count or self._averages):
+        if not (self._updates or self._averages):
             return
-        updates = _padded(self._updates, self._capacity + 1, 9)
+        frozen, batches, updates, count = self._inputs()
         updates[count, -1] = len(self._averages)
-        workers, numbers = updates[: max(count, 1), :2].T.astype(int)
-        batches = self._read(*(np.resize(x, self._capacity) for x in (workers, numbers)))
-        averages = _padded(self._averages, 2 * self._capacity, 5)
-        self._state, found = self._play(
-            self._state, self._frozen, batches, updates, averages, count
-        )
-        for name, values in jax.device_get(found).items():
-            for metrics, value in zip(self._metrics, values.tolist(), strict=False):
-                metrics[name] = value
-        self._updates, self._averages, self._metrics = [], [], []
+        averages, self._averages = _padded(self._averages, 2 * self._capacity, 5), []
+        self._state, found = self._play(self._state, frozen, batches, updates, averages, count)
+        self._fill_in(found)
 
     def state(self) -> TrainState:
-        """Returns a copy of the current state of all workers."""
         self.play()
         rows = np.array([each.current for each in self.replicas])
         return _with_rows(self._state, rows, np.arange(len(rows)))
@@ -117,7 +162,7 @@ class Tape:
 class _Rows(TimingOnlyReplica):
     """A replica whose models are `rows` rows of a tape. They are read and sent without a copy."""
 
-    def __init__(self, tape: Tape, index: int, rows: int, gradients: int):
+    def __init__(self, tape: ReplicaTape, index: int, rows: int, gradients: int):
         super().__init__()
         self._tape, self._index, self._gradients = tape, index, gradients
         self._own = frozenset(range(rows * index, rows * (index + 1)))
@@ -146,10 +191,10 @@ class _Rows(TimingOnlyReplica):
         return old, self.current
 
 
-def _player(program: Program, start: TrainState) -> tuple[Callable[..., Any], list[Any]]:
-    """Returns a jitted function that computes the events of a tape as a `Replica` would.
+def _player(program: Program, start: TrainState) -> tuple[Callable[..., Any], jax.stages.Traced]:
+    """Returns a function that computes the events of a tape as a `Replica` would.
 
-    The second result is the equations of one update.
+    The second result is the trace of one update.
 
     An update is (worker, number of its gradient, step, number of the replica's update, replica, row
     that was read, old row, new row, number of earlier averages). An average is (exchange, row that
@@ -169,43 +214,41 @@ def _player(program: Program, start: TrainState) -> tuple[Callable[..., Any], li
     def average(events: jax.Array, i: jax.Array, rows: Any) -> Any:
         exchange, own, other, old, new = events[i]
         every = replica.exchanged(rows[0], rows[1], shared)
-        held, theirs = _take(every, own), _take(every, other)
+        held, theirs = take(every, own), take(every, other)
         sent, received = (pairing.message(each, exchange) for each in (held, theirs))
-        params, statistics = _take(rows, old)
+        params, statistics = take(rows, old)
         model, snapshot = Model(params, (), statistics), Snapshot(sent, 0, held)
         model = replica.averaged(pairing, shared, model, snapshot, received, has_changed=True)
-        return _put(rows, new, (model.params, model.statistics))
+        return put(rows, new, (model.params, model.statistics))
 
     def play(state: Any, frozen: Any, batches: Any, updates: Any, averages: Any, count: Any) -> Any:
         def prepared(i: Any, done: Any, rows: Any, opt_states: PyTree) -> Any:
             """Computes the averages that precede update `i`, and reads the models for it."""
             *_, owner, read, old, _, earlier = updates[i]
             rows = lax.fori_loop(done, earlier, functools.partial(average, averages), rows)
-            params, statistics = _take(rows, old)
-            model = Model(params, _take(opt_states, owner), statistics)
-            return rows, opt_states, (_take(rows, read), model)
+            params, statistics = take(rows, old)
+            model = Model(params, take(opt_states, owner), statistics)
+            return rows, opt_states, (take(rows, read), model)
 
         # XLA would copy the arrays of all workers if an iteration read them before it wrote them.
         def body(i: jax.Array, carry: Any) -> Any:
             (rows, opt_states, models), found = carry
             *_, owner, _, _, new, done = updates[i]
-            model, metrics = applied(*models, frozen, _take(batches, i), updates[i])
-            rows = _put(rows, new, (model.params, model.statistics))
-            opt_states = _put(opt_states, owner, model.opt_state)
-            return prepared(i + 1, done, rows, opt_states), _put(found, i, metrics)
+            model, metrics = applied(*models, frozen, take(batches, i), updates[i])
+            rows = put(rows, new, (model.params, model.statistics))
+            opt_states = put(opt_states, owner, model.opt_state)
+            return prepared(i + 1, done, rows, opt_states), put(found, i, metrics)
 
         found = jax.tree.map(lambda x: jnp.zeros(len(updates), x.dtype), traced.out_info[1])
         first = prepared(0, np.int32(0), (state.params, state.statistics), state.opt_state)
         ((params, statistics), opt_states, _), found = lax.fori_loop(0, count, body, (first, found))
         return TrainState(state.step, params, statistics, opt_states), found
 
-    one = jax.eval_shape(_take, Model(start.params, start.opt_state, start.statistics), 0)
+    one = jax.eval_shape(take, Model(start.params, start.opt_state, start.statistics), 0)
     event = jax.ShapeDtypeStruct((9,), np.int32)
     inputs = program.model.frozen, program.batches[0], event
     traced = applied.trace((one.params, one.statistics), one, *inputs)
-    platform = program.placement.platform
-    options = small_programs.options_for(traced, platform, worker_options(settings, platform))
-    return donation.Jit(play, donate_argnums=0, compiler_options=options), traced.jaxpr.eqns
+    return play, traced
 
 
 @jax.jit
@@ -222,9 +265,11 @@ def _padded(events: list[tuple[int, ...]], length: int, width: int) -> np.ndarra
     return array
 
 
-def _take(tree: PyTree, row: jax.Array) -> PyTree:
+def take(tree: PyTree, row: jax.Array | int) -> PyTree:
+    """Returns a row of each array."""
     return jax.tree.map(lambda x: lax.dynamic_index_in_dim(x, row, keepdims=False), tree)
 
 
-def _put(tree: PyTree, row: jax.Array, new: PyTree) -> PyTree:
+def put(tree: PyTree, row: jax.Array, new: PyTree) -> PyTree:
+    """Replaces a row of each array."""
     return jax.tree.map(lambda x, y: lax.dynamic_update_index_in_dim(x, y, row, 0), tree, new)
