@@ -57,16 +57,18 @@ class Placement:
 
     def lift(self, f: Callable[..., Any], *, out_shardings: PyTree = None, **kwargs: Any) -> Lifted:
         """Turns `f`, a function of one node's arrays, into a function that runs on all nodes."""
-        disabled = {*self.disable_passes, "shared_executables"}  # A run knows its phases.
-        kwargs |= dict(compiler_options=self.compiler_options, disable_passes=disabled)
+        kwargs |= dict(compiler_options=self.compiler_options, disable_passes=self.disable_passes)
+        lifted: Lifted
         if self.mesh is None:
-            return nodes.simulate(f, vmapped=self.vmapped, **kwargs)
-        kwargs["out_shardings"] = out_shardings
-        if self.nodes_per_device > 1:
-            return nodes.on_shared_devices(f, self.mesh, vmapped=self.vmapped, **kwargs)
-        # `Run` applies these two passes itself.
-        kwargs["disable_passes"] = {*disabled, "overlap", "second_stream"}
-        return nodes.on_mesh(f, self.mesh, **kwargs)
+            lifted = nodes.simulate(f, vmapped=self.vmapped, **kwargs)
+        elif self.nodes_per_device > 1:
+            kwargs["vmapped"] = self.vmapped
+            lifted = nodes.on_shared_devices(f, self.mesh, out_shardings=out_shardings, **kwargs)
+        else:  # `Run` applies these two passes itself.
+            kwargs["disable_passes"] = {*self.disable_passes, "overlap", "second_stream"}
+            lifted = nodes.on_mesh(f, self.mesh, out_shardings=out_shardings, **kwargs)
+        lifted.watches_phase = False  # A run knows its phases.
+        return lifted
 
     def jit(self, f: Callable[..., Any]) -> Any:
         """Compiles a function of one model for all devices, with replicated results."""

@@ -27,7 +27,8 @@ from jaxdec.run.run_data import RunData
 from jaxdec.run.run_traffic import Traffic
 from jaxdec.run.step import make_node_step
 from jaxdec.workdir.state import AXES, TrainState
-from jaxdec.xla import donation, footprint, internals
+from jaxdec.xla import donation, internals
+from jaxdec.xla.shared_rounds import Rounds
 
 # Creates the runs' optimizer for a learning rate, which may be traced.
 AtRate = Callable[[Any], optax.GradientTransformationExtraArgs]
@@ -162,13 +163,12 @@ class Programs:
         def step_all(*arguments: Any, phase: int) -> Any:
             return jax.vmap(functools.partial(one, phase=phase), (0, 0, None, 0))(*arguments)
 
+        one.watches_phase = False  # A run knows its phases.
         self.step_one = one
-        self.step_all = donation.Jit(
-            step_all,
-            static_argnames=["phase"],
-            donate_argnums=0,
-            compiler_options=run.program.placement.compiler_options,
-        )
+        options = run.program.placement.compiler_options
+        jitted = donation.Jit(step_all, 0, ["phase"], compiler_options=options)
+        shares = "shared_executables" not in run.settings.disable_passes
+        self.step_all = Rounds(jitted, lambda _: run.settings.nodes, options, shares)
         self.width = 1
         self._run = run
 
@@ -191,8 +191,8 @@ class Programs:
         states, batches, owns = jax.eval_shape(_stack, [each] * max(count, self.width))
         available -= count * tree_bytes(state)  # The runs keep their initial states.
         phases = set(self._run.program.step_phases[: self._run.settings.steps])
-        steps = (self.step_all.lower(states, batches, frozen, owns, phase=t) for t in phases)
-        return all(footprint.peak(footprint.buffers(x.compile())) <= available for x in steps)
+        size = functools.partial(self.step_all.peak_memory, states, batches, frozen, owns)
+        return all(size(phase=t) <= available for t in phases)
 
     def evaluation(self, run: Run) -> Evaluation:
         """Returns an evaluator for the run's own test data.

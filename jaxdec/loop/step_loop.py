@@ -113,7 +113,8 @@ class StepLoop:
       capacity: The most steps in one call.
     """
 
-    def __init__(self, step: Callable[..., tuple[TrainState, Metrics]], program: Program):
+    def __init__(self, step: Lifted, program: Program):
+        assert isinstance(step, Simulated)
         settings = program.settings
         fitting = CALL_BYTES // max(1, tree_bytes(program.abstract_batch()))
         # XLA would compile a different body for a loop of one step.
@@ -121,18 +122,22 @@ class StepLoop:
         self._nodes = settings.nodes
         self._batch = program.abstract_batch()
         distinct, branches = np.unique(program.phases, return_inverse=True)
-        steps = [functools.partial(step, phase=phase) for phase in distinct.tolist()]
-        if len(steps) > 1 and program.can_trace_phase:  # All but gossip is then compiled once.
-            steps = [functools.partial(step, phase=program.phases)]
-            branches = np.zeros(1, int)
+
+        def any_step(*like: Any) -> Callable[..., tuple[TrainState, Metrics]]:
+            if len(distinct) == 1:
+                return functools.partial(step, phase=program.phases[0])
+            if program.can_trace_phase:  # All but gossip is then traced and compiled once.
+                return functools.partial(step, phase=program.phases)
+            switch, indices = step.switch(distinct.tolist(), *like), jnp.asarray(branches)
+            return lambda state, *rest: switch(indices[state.step % len(indices)], state, *rest)
 
         def train_steps(
             state: TrainState, batches: data.Batch, count: int, *others: Any
         ) -> tuple[TrainState, Metrics]:
+            chosen = any_step(state, jax.tree.map(lambda x: x[0], batches), *others)
+
             def take_step(state: TrainState, i: Any) -> tuple[TrainState, Metrics]:
-                batch = jax.tree.map(lambda x: x[i], batches)
-                branch = jnp.asarray(branches)[state.step % len(branches)]
-                return lax.switch(branch, steps, state, batch, *others)
+                return chosen(state, jax.tree.map(lambda x: x[i], batches), *others)
 
             def body(i: jax.Array, carry: tuple[TrainState, Metrics]) -> Any:
                 state, metrics = take_step(carry[0], i)

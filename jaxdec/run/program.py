@@ -340,7 +340,7 @@ class Program:
 
     @property
     def executables(self) -> int:
-        """How many versions of the training step are compiled.
+        """The most versions of the training step that are compiled.
 
         Each batch shape needs its own version, and so may each communication pattern.
         """

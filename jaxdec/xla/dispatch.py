@@ -31,6 +31,9 @@ class Lifted:
       compiler_options: XLA options. They are ignored inside another JAX transformation.
       disable_passes: The optimizations to leave out. See `passes`.
 
+    Attributes:
+      watches_phase: Whether to look for steps that read the same from their numbers.
+
     Examples:
       `simulate` returns a `Lifted`. `gossip(x, phase)` returns the change that averaging with the
       neighbours makes to `x`, so the example adds that change to `x`.
@@ -54,7 +57,7 @@ class Lifted:
         disable_passes: Collection[str] = (),
     ):
         self._donates = {donate_argnums} if isinstance(donate_argnums, int) else {*donate_argnums}
-        self._shares_executables = "shared_executables" not in disable_passes
+        self.watches_phase = "shared_executables" not in disable_passes
         self._shared: dict[Any, Programs] = {}  # By the structure and types of the arguments.
         self._verified: set[int] = set()
         # JAX caches by function, so a copy gets executables of its own.
@@ -71,9 +74,7 @@ class Lifted:
             copies = self._copy_aliased(args)
             if isinstance(kwargs.get("phase"), int | np.integer):
                 phase = int(kwargs.pop("phase"))
-                kwargs["phase"] = (
-                    self._first(phase, args, kwargs) if self._shares_executables else phase
-                )
+                kwargs["phase"] = self._first(phase, args, kwargs) if self.watches_phase else phase
             run = self._inner if internals.is_tracing() else self._executable(copies, kwargs)
             return in_place.write_back(args, run(*copies, **kwargs))
 
@@ -113,8 +114,8 @@ class Lifted:
             # The function may also read what no watch sees, such as a global counter.
             self._verified.add(first)
             lowered = (self._jit.lower(*args, **kwargs, phase=each) for each in (first, phase))
-            self._shares_executables = len(set(map(internals.program_key, lowered))) == 1
-        return first if self._shares_executables else phase
+            self.watches_phase = len(set(map(internals.program_key, lowered))) == 1
+        return first if self.watches_phase else phase
 
     def _copy_aliased(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
         """Copies donated arrays that occur more than once in `args`, which XLA would reject."""

@@ -3,7 +3,7 @@
 import functools
 import hashlib
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -73,6 +73,13 @@ def program_key(lowered: jax.stages.Lowered) -> str:
         return "".join(hashlib.sha256(np.asarray(part).tobytes()).hexdigest() for part in parts)
 
     return lowered.as_text() + "".join(map(digest, constants))
+
+
+def trace_settings() -> Hashable:
+    """Returns the settings for which `jax.jit` traces again, such as the precision of products."""
+    from jax._src import config
+
+    return config.trace_context()
 
 
 def params_of(equation: core.JaxprEqn) -> dict[str, Any]:

@@ -74,6 +74,13 @@ def walk(equations: Iterable[core.JaxprEqn]) -> Iterator[core.JaxprEqn]:
         yield from walk(inner_of(each))
 
 
+def calls_python(equations: Iterable[core.JaxprEqn]) -> bool:
+    """Returns whether the equations print, or have a callback."""
+    return any(
+        each.primitive.name.endswith(("_callback", "debug_print")) for each in walk(equations)
+    )
+
+
 def is_collective(equation: core.JaxprEqn) -> bool:
     """Returns whether an equation communicates, which is assumed of any that names an axis."""
     return bool(axis_names(equation)) and not equation.primitive.name.startswith(_LOCAL)

@@ -34,7 +34,8 @@ from jaxdec.xla import (
 from jaxdec.xla.dispatch import Lifted, bind_keywords
 from jaxdec.xla.jaxpr_edit import evaluate
 from jaxdec.xla.jaxpr_split import Halves, split
-from jaxdec.xla.jaxprs import bytes_of, bytes_written, has_convolution, walk
+from jaxdec.xla.jaxprs import bytes_of, bytes_written, calls_python, has_convolution, walk
+from jaxdec.xla.shared_rounds import Round, Rounds
 
 AXIS = "node"
 # Splitting is faster than `vmap` if the activations of all nodes would overflow the cache. The
@@ -90,6 +91,8 @@ class Simulated(Lifted):
         self._f, self._in_axes, self._out_axes = f, in_axes, out_axes
         self._programs: dict[Any, _Programs | None] = {}
         self._known: dict[str, jax.stages.Compiled] = {}
+        shares = "shared_executables" not in disable_passes
+        self._rounds = Rounds(self._jit, self._count_nodes, compiler_options, shares)
 
     @property
     def note(self) -> str | None:
@@ -102,8 +105,8 @@ class Simulated(Lifted):
 
     def _cache_size(self) -> int:
         """Returns the number of compiled variants, both for `vmap` and for node-by-node runs."""
-        num_split = sum(programs is not None for programs in self._programs.values())
-        return num_split + internals.jit_cache_size(self._jit)
+        num_split = len({each.together for each in self._programs.values() if each is not None})
+        return num_split + sum(map(internals.jit_cache_size, self._rounds.programs))
 
     def is_one_program(self, *args: Any, **static: Any) -> bool:
         """Returns whether a call with these arguments would use one `vmap`. Compiles nothing."""
@@ -111,12 +114,18 @@ class Simulated(Lifted):
 
     def peak_memory(self, *args: Any, **static: Any) -> int:
         programs = self._chosen(args, static)
-        return super().peak_memory(*args, **static) if programs is None else programs.peak_memory()
+        if programs is None:
+            return self._rounds.peak_memory(*args, **static)
+        return programs.peak_memory()
+
+    def switch(self, phases: Sequence[int], *args: Any) -> Callable[..., Any]:
+        """Returns `f(index, *args)`, which runs the round `phases[index]` for a traced index."""
+        return self._rounds.switch(phases, *args)
 
     def _executable(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[..., Any]:
         programs = self._chosen(args, kwargs)
         if programs is None:
-            return self._jit
+            return self._rounds
         if jax.default_backend() == "cpu":
             memory.keep_freed()
         return lambda *args, **_: in_place.joined(*programs(jax.tree.leaves(args)))
@@ -140,12 +149,9 @@ class Simulated(Lifted):
         Returns None if one `vmap` over the whole function is faster, or if no part can run node by
         node. `static` holds the keyword arguments of the call.
         """
-        axes = flatten_axes("in_axes", jax.tree.structure(args), self._in_axes)
-        pairs = zip(jax.tree.leaves(args), axes, strict=True)
-        sizes = [np.shape(x)[axis:][:1] for x, axis in pairs if axis is not None]
-        if len(set(sizes)) != 1 or not sizes[0]:  # Let `vmap` report the inconsistent sizes.
+        if not (nodes := self._count_nodes(args)):  # Let `vmap` report the inconsistent sizes.
             return None
-        if self.vmapped is None and self._is_clearly_vmapped(args, static, sizes[0][0]):
+        if self.vmapped is None and self._is_clearly_vmapped(args, static, nodes):
             self.vmapped = True
             return None
         donated = [i in self._donates for i, arg in enumerate(args) for _ in jax.tree.leaves(arg)]
@@ -153,10 +159,10 @@ class Simulated(Lifted):
         programs = _Programs(
             f,
             args,
-            axes,
+            flatten_axes("in_axes", jax.tree.structure(args), self._in_axes),
             self._out_axes,
             donated,
-            sizes[0][0],
+            nodes,
             self._known,
             self._options,
             self._rewrites,
@@ -166,6 +172,13 @@ class Simulated(Lifted):
         if self.vmapped or not passes.understands("node_by_node", programs.jaxpr):
             return None
         return programs if programs.values else None
+
+    def _count_nodes(self, args: tuple[Any, ...]) -> int:
+        """Returns the size of the node axis, or 0 if the arguments do not agree on one."""
+        axes = flatten_axes("in_axes", jax.tree.structure(args), self._in_axes)
+        pairs = zip(jax.tree.leaves(args), axes, strict=True)
+        sizes = {np.shape(x)[axis:][:1] or (0,) for x, axis in pairs if axis is not None}
+        return sizes.pop()[0] if len(sizes) == 1 else 0
 
     def _is_clearly_vmapped(self, args: Any, static: dict[str, Any], nodes: int) -> bool:
         """Returns whether `vmap` is faster, if that shows without tracing a single node.
@@ -204,12 +217,13 @@ class _Programs:
         rewrites: bool,
     ):
         leaves, structure = jax.tree.flatten(args)
-        self._out_axes, self._nodes, self._known = out_axes, nodes, compiled
+        self._out_axes, self._nodes = out_axes, nodes
         one = jax.eval_shape(
             lambda leaves: _node_slices(0, leaves, axes), list(map(_shape, leaves))
         )
         trace = jax.make_jaxpr(f, axis_env=[(AXIS, nodes)], return_shape=True)
         closed, self._out = trace(*jax.tree.unflatten(structure, one))
+        self._known = {} if calls_python(closed.eqns) else compiled
         # Pass constants as arguments, so that rounds with different ones can share an executable.
         self._constants = list(map(jnp.asarray, closed.consts))
         jaxpr = internals.replace_jaxpr(
@@ -245,7 +259,7 @@ class _Programs:
 
     def peak_memory(self) -> int:
         """Returns the bytes that the larger of the two stages needs, with all arguments."""
-        alone, together = map(footprint.buffers, (self._alone, self._together))
+        alone, together = map(footprint.buffers, (self._alone, self.together))
         held = sum(x.size * x.dtype.itemsize for x in (*self._shapes, *self.values))
         local = held + self._at_once * (alone["temporary"] + alone["output"])
         return max(local, footprint.peak(together))
@@ -269,7 +283,7 @@ class _Programs:
         leaves = [*self._constants, *leaves]
         # Convert and compile in the calling thread, because settings such as x64 are thread-local.
         leaves = [x if isinstance(x, jax.Array) else jnp.asarray(x) for x in leaves]
-        alone, stack, together = self._alone, self._stack, self._together
+        alone, stack, joint, together = self._alone, self._stack, self._joint, self.together
         taken = [*itertools.compress(leaves, self._halves.takes)]
         values = self._allocate()
         lock = threading.Lock()
@@ -284,7 +298,8 @@ class _Programs:
 
         each = _threads().map if self._at_once > 1 else map
         list(each(compute, range(self._nodes)))
-        return together(values, *leaves)
+        arguments = joint.arguments(joint.tables, [*values, *leaves])
+        return joint.result(together(*arguments))
 
     @functools.cached_property
     def _allocate(self) -> jax.stages.Compiled:
@@ -335,8 +350,8 @@ class _Programs:
         return self._known[key]
 
     @functools.cached_property
-    def _together(self) -> jax.stages.Compiled:
-        """The executable for the part of a step that all nodes run together, such as gossip.
+    def _joint(self) -> Round:
+        """The part of a step that all nodes run together, such as gossip.
 
         It takes the values that the nodes computed separately, and all arguments of the step.
         """
@@ -346,15 +361,22 @@ class _Programs:
 
         together = jax.vmap(of_node, (0, *self._axes), self._out_axes, axis_name=AXIS)
         program = jax.jit(together, donate_argnums=self._donated)
-        lowered = program.lower(self.values, *self._shapes)
+        return Round(program.trace(self.values, *self._shapes), self._nodes)
+
+    @functools.cached_property
+    def together(self) -> jax.stages.Compiled:
+        """The executable for the code of `_joint`."""
+        joint = self._joint
+        shapes = joint.arguments(joint.tables, [*self.values, *self._shapes])
+        lowered = jax.jit(joint.run_round, donate_argnums=joint.donated).lower(*shapes)
         if not self._is_cpu:
-            compiled = lowered.compile(self._options)
+            compiled = self._compiled(lowered, self._options)
             if donation.merged_results(compiled):
-                return jax.jit(together).lower(self.values, *self._shapes).compile(self._options)
+                return self._compiled(jax.jit(joint.run_round).lower(*shapes), self._options)
             return compiled
         names = {each.primitive.name for each in walk(self._halves.together.jaxpr.eqns)}
         has_control_flow = not names.isdisjoint({"cond", "scan", "while"})
-        return lowered.compile(IN_PLACE if has_control_flow else IN_PLACE | _WITHOUT_LOOPS)
+        return self._compiled(lowered, IN_PLACE if has_control_flow else IN_PLACE | _WITHOUT_LOOPS)
 
 
 def cores() -> int:

@@ -29,7 +29,7 @@ def _steps(f, lift, steps=14, **kwargs):
 def test_step_numbers_compile_once_per_round(lift):
     gossip = jaxdec.Gossip(CHANGING)
     found, programs = _steps(lambda x, *, phase: x + gossip(x, phase), lift)
-    assert programs == len(CHANGING.distinct_phases) == 3
+    assert programs == (2 if lift == "simulate" else len(CHANGING.distinct_phases))
     for t, x in enumerate(found):
         np.testing.assert_allclose(x, CHANGING.matrix(t) @ np.arange(N), rtol=1e-6)
 
@@ -40,7 +40,7 @@ def test_periodic_averages_compile_once_per_round():
     def step(x, *, phase):
         return x + tx.update(x, tx.init(x), x, phase=phase)[0]
 
-    assert _steps(step, "simulate")[1] == 3
+    assert _steps(step, "simulate")[1] == 2  # Gossip, and the average.
 
 
 @pytest.mark.slow
@@ -69,7 +69,7 @@ def test_late_steps_run_the_executables_of_the_first_ones():
     step = jaxdec.nodes.simulate(lambda x, *, phase: x + gossip(x, phase), donate_argnums=())
     for t in (0, *range(2**16 - 3, 2**16 + 3), 10**9, 5):
         np.testing.assert_allclose(step(x, phase=t), CHANGING.matrix(t) @ x, rtol=1e-6)
-    assert step._cache_size() == 3
+    assert step._cache_size() == 2
 
 
 def test_other_arguments_may_make_the_function_read_the_phase():
@@ -95,7 +95,7 @@ print(len(compiled))
 def test_nothing_else_is_compiled():
     """Runs in a subprocess, because other tests have filled this process's caches."""
     done = subprocess.run([sys.executable, "-c", COUNTS], capture_output=True, text=True)
-    assert done.stdout == "2\n", done.stderr
+    assert done.stdout == "1\n", done.stderr
 
 
 @pytest.mark.parametrize("lift", execution_modes.LIFTS)

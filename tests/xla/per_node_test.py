@@ -85,8 +85,8 @@ def test_separate_nodes_match_vmap():
             state, loss = lifted(state, batch, phase=t)
         found.append((jax.tree.map(_plain, state), loss))
         assert (lifted.note is None) is vmapped
-        assert lifted._cache_size() == len(GOSSIP.topology.distinct_phases)
-        assert len(lifted._known) == (0 if vmapped else 3)  # All rounds share the local stage.
+        assert lifted._cache_size() == 1
+        assert len(lifted._known) == (0 if vmapped else 4)  # All rounds share both stages.
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, rtol=1e-4, atol=1e-5), *found)
     assert len(np.unique(found[0][1])) == 6
 
@@ -124,7 +124,7 @@ def test_joint_stage_does_not_copy_the_whole_model(name):
     lifted = jaxdec.nodes.simulate(step, donate_argnums=(0, 1), vmapped=False)
     lifted(*jaxdec.nodes.stack((x, tx.init(x), jnp.ones((2, width))), n))
     (programs,) = lifted._programs.values()
-    taken = programs._together.memory_analysis().temp_size_in_bytes
+    taken = programs.together.memory_analysis().temp_size_in_bytes
     assert taken < 2 * 4 * n * width**2
 
 

@@ -448,7 +448,10 @@ def logged_by_callbacks(records: Iterable[Mapping[str, Any]]) -> dict[str, dict[
     return history_of(each for each in records if LOGGED in each)
 
 
-_EXPLAINED = {"lift": "execution mode (lift)", "executables": "compiled steps (executables)"}
+_EXPLAINED = {
+    "lift": "execution mode (lift)",
+    "executables": "compiled steps, at most (executables)",
+}
 
 
 def summary_table(summary: Mapping[str, Any]) -> Table:
