@@ -5,7 +5,7 @@ and keep a second point z, from which `optax.contrib.schedule_free_eval_params` 
 A checkpoint does not know the classes of an optimizer's state, so this goes by their fields.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import optax
@@ -20,16 +20,30 @@ def sources(names: Collection[str]) -> dict[str, tuple[str, str]]:
     >>> sources(names)
     {'params.w': ('opt_state.z.w', 'opt_state.b1')}
     """
-    owners = (name.removesuffix(".b1") for name in names if name.endswith(".b1"))
-    # The inner optimizer of local steps sorts after the outer one, and so takes precedence.
-    states = sorted(x for x in owners if all(f"{x}.{field}" in names for field in _FIELDS))
     return {
         name: (z, f"{state}.b1")
-        for state in states
+        for state in _states(names)
         for name in names
         if name.partition(".")[0] == "params"
         and (z := f"{state}.z{name.removeprefix('params')}") in names
     }
+
+
+def is_known(arrays: Mapping[str, Any]) -> bool:
+    """Returns whether each array of z is like a parameter, which `optax.flatten` prevents."""
+    shapes = {name: x.shape for name, x in arrays.items()}
+    return all(
+        shapes.get("params" + name.removeprefix(f"{state}.z")) == shape
+        for state in _states(arrays)
+        for name, shape in shapes.items()
+        if f"{name}.".startswith(f"{state}.z.")
+    )
+
+
+def _states(names: Collection[str]) -> list[str]:
+    owners = (name.removesuffix(".b1") for name in names if name.endswith(".b1"))
+    # The inner optimizer of local steps sorts after the outer one, and so takes precedence.
+    return sorted(x for x in owners if all(f"{x}.{field}" in names for field in _FIELDS))
 
 
 def of(y: Any, z: Any, b1: Any) -> Any:

@@ -267,6 +267,12 @@ def test_a_schedule_free_model_is_the_same_everywhere(fields, tmp_path):
     close([*seen, *(x["w"] for x in (result.best.model, *loaded))], [expected] * 4)
 
 
+def test_a_schedule_free_optimizer_whose_model_is_unknown_is_refused():
+    tx = optax.flatten(optax.contrib.schedule_free_sgd(0.1))
+    with pytest.raises(ConfigError, match=r"remove optax\.flatten"):
+        fit([X, X], lambda m, x: (m[0] * m[1]).sum(), tx)
+
+
 @pytest.mark.slow
 def test_inner_and_outer_states_begin_with_the_dtypes_that_they_get():
     def update(grads, total, params=None):

@@ -28,6 +28,8 @@ from jaxdec.run.optimizer.optimizer_layout import Layout, layouts
 from jaxdec.run.optimizer.phases import LaterStepError, Pattern
 from jaxdec.run.tasks.objective import Objective
 from jaxdec.topology import isolated
+from jaxdec.workdir import evaluation_point
+from jaxdec.workdir.array_names import named_leaves
 from jaxdec.workdir.state import state_shapes
 
 
@@ -64,6 +66,7 @@ def find(given: Algorithm, objective: Objective, gossip: Gossip, batch_shapes: i
         _check_method(algorithm, gossip, params)
     algorithm = _with_settled_dtypes(algorithm, gossip, params).adapted(objective, gossip, draws)
     _check_default_step(algorithm, gossip)
+    _check_evaluation_point(algorithm, gossip, params)
     _warn_of_estimates(algorithm, gossip, params)
     return algorithm
 
@@ -90,6 +93,15 @@ def _first_that_works(
         "(check that optax masks and labels have the structure of the parameters, and that "
         "update() requires no keywords other than step, value, grad, value_fn and obj_fn)"
     ) from errors[usual]
+
+
+def _check_evaluation_point(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> None:
+    state = state_shapes(algorithm(dataclasses.replace(gossip, specs=None)), params, gossip)
+    if not evaluation_point.is_known(named_leaves({"params": params, "opt_state": state})):
+        raise ConfigError(
+            "optimizer gives schedule_free other arrays than the model's parameters, so the "
+            "weights to evaluate cannot be computed; remove optax.flatten or a similar wrapper"
+        )
 
 
 def _with_settled_dtypes(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> Algorithm:
