@@ -1,63 +1,37 @@
 """Times each feature on a small and a large problem, beside a plain JAX loop.
 
-Run: python -m experiments.small_runs.features   (about three minutes)
+Run: python -m experiments.small_runs.features   (about six minutes; it needs the extra `async`)
 """
 
 import functools
 import itertools
+import json
+import os
 import pathlib
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from jax.flatten_util import ravel_pytree
 
 import jaxdec
 from experiments import study
+from experiments.small_runs import residual_mlp
+from experiments.small_runs.residual_mlp import RATE, ROWS, SIZES, Size, loss
 
 FOLDER = pathlib.Path(__file__).parent
 RESULTS = "features.jsonl"
-ROWS, COLUMNS, LAPS = 12, 20, 4
-OPTIMIZER = optax.adam(1e-3)
+LAPS, LONG = 4, 80  # The laps of a run, and the further ones of a long `jaxdec train`.
+OPTIMIZER = optax.adam(RATE)
 Mark = Callable[[int], None]  # It is called with the step whenever a lap has ended.
-
-
-class Size(NamedTuple):
-    """A residual MLP with layer norms, its nodes, and the steps of a lap."""
-
-    nodes: int
-    width: int
-    layers: int
-    lap: int
-
-    def model(self) -> dict[str, Any]:
-        def weights(*shape: int) -> np.ndarray:
-            return np.float32(rng.normal(0, shape[0] ** -0.5, shape))
-
-        rng, width = np.random.default_rng(0), self.width
-        layers = [(weights(width, width), weights(width)) for _ in range(self.layers)]
-        return {"first": weights(COLUMNS, width), "layers": layers, "last": weights(width)}
-
-    def examples(self) -> dict[str, np.ndarray]:
-        x = np.float32(np.random.default_rng(1).normal(size=(100 * self.nodes, COLUMNS)))
-        return {"x": x, "y": np.sin(x).sum(1)}
-
-    def batch(self) -> dict[str, np.ndarray]:
-        return jax.tree.map(lambda x: x[: ROWS * self.nodes], self.examples())
-
-
-SIZES = {"small": Size(8, 24, 2, 100), "large": Size(32, 160, 4, 10)}
-
-
-def loss(model: Any, batch: Any) -> jax.Array:
-    x = batch["x"] @ model["first"]
-    for weights, scale in model["layers"]:
-        x += jax.nn.gelu(jax.nn.standardize(x) * scale) @ weights
-    return optax.huber_loss(x @ model["last"], batch["y"]).mean()
+Rows = dict[str, Callable[[Size, Mark], None]]  # The first is the baseline of the others.
 
 
 def features(size: Size) -> dict[str, dict[str, Any]]:
@@ -99,30 +73,36 @@ def arguments(size: Size, mark: Mark) -> dict[str, Any]:
     }
 
 
-def with_fit(feature: str, size: Size, mark: Mark) -> None:
-    jaxdec.fit(size.model(), loss, **arguments(size, mark) | features(size)[feature])
+def with_fit(size: Size, mark: Mark, **options: Any) -> None:
+    jaxdec.fit(size.model(), loss, **arguments(size, mark) | options)
+
+
+def with_feature(feature: str, size: Size, mark: Mark) -> None:
+    with_fit(size, mark, **features(size)[feature])
 
 
 def with_workdir(size: Size, mark: Mark) -> None:
     with tempfile.TemporaryDirectory() as folder:
-        options = {"workdir": folder, "checkpoint_every": size.lap}
-        jaxdec.fit(size.model(), loss, **arguments(size, mark) | options)
+        with_fit(size, mark, workdir=folder, checkpoint_every=size.lap)
 
 
 def with_compare(size: Size, mark: Mark) -> None:
     jaxdec.compare(size.model(), loss, variants={"gossip": {}}, seeds=1, **arguments(size, mark))
 
 
-def loop(step: Callable[..., Any], init: Callable[..., Any], size: Size, mark: Mark) -> None:
-    """Calls `step(state, batch, t)` for the stacked models and optimizer states of all nodes."""
-    models = jax.tree.map(lambda x: jnp.stack([x] * size.nodes), size.model())
-    state = models, jax.vmap(init)(models)
-    batch = jax.tree.map(lambda x: x.reshape(size.nodes, ROWS, *x.shape[1:]), size.batch())
+def loop(step: Callable[..., Any], state: Any, batch: Any, size: Size, mark: Mark) -> None:
     for t in range(LAPS * size.lap):
-        state = step(state, batch, t)
+        state = step(state, batch, phase=t)
         if (t + 1) % size.lap == 0:
             jax.block_until_ready(state)
             mark(t + 1)
+
+
+def stacked(optimizer: Any, size: Size) -> tuple[Any, Any]:
+    """Returns the models and optimizer states of all nodes, and their batches."""
+    models = jax.tree.map(lambda x: jnp.stack([x] * size.nodes), size.model())
+    batch = jax.tree.map(lambda x: x.reshape(size.nodes, ROWS, *x.shape[1:]), size.batch())
+    return (models, jax.vmap(optimizer.init)(models)), batch
 
 
 def node_step(optimizer: Any, state: Any, batch: Any, **phase: int) -> Any:
@@ -131,68 +111,197 @@ def node_step(optimizer: Any, state: Any, batch: Any, **phase: int) -> Any:
     return optax.apply_updates(model, updates), opt_state
 
 
+def gossiping(size: Size) -> tuple[Any, Callable[..., Any]]:
+    """Returns an optimizer that gossips, and one node's step with it."""
+    gossip = jaxdec.Gossip(jaxdec.topology.one_peer_exponential(size.nodes))
+    optimizer = jaxdec.algorithms.decentralize(OPTIMIZER, gossip)
+    return optimizer, lambda state, x, phase: node_step(optimizer, state, x, phase=phase)
+
+
 def with_plain_jax(size: Size, mark: Mark) -> None:
     @functools.partial(jax.jit, donate_argnums=0)
-    def step(state: Any, batch: Any, t: jax.Array) -> Any:
+    def step(state: Any, batch: Any, phase: jax.Array) -> Any:
         new, opt_state = jax.vmap(functools.partial(node_step, OPTIMIZER))(state, batch)
-        senders = jnp.arange(size.nodes) - 2 ** (t % (size.nodes.bit_length() - 1))
+        senders = jnp.arange(size.nodes) - 2 ** (phase % (size.nodes.bit_length() - 1))
         return jax.tree.map(lambda y, x: y + (x[senders] - x) / 2, new, state[0]), opt_state
 
-    loop(step, OPTIMIZER.init, size, mark)
+    loop(step, *stacked(OPTIMIZER, size), size, mark)
 
 
 def with_simulate(size: Size, mark: Mark) -> None:
-    gossip = jaxdec.Gossip(jaxdec.topology.one_peer_exponential(size.nodes))
-    optimizer = jaxdec.algorithms.decentralize(OPTIMIZER, gossip)
-    step = jaxdec.nodes.simulate(
-        lambda state, x, phase: node_step(optimizer, state, x, phase=phase)
-    )
-    loop(lambda state, batch, t: step(state, batch, phase=t), optimizer.init, size, mark)
+    optimizer, step = gossiping(size)
+    loop(jaxdec.nodes.simulate(step), *stacked(optimizer, size), size, mark)
 
 
-def rows() -> dict[str, Callable[[Size, Mark], None]]:
-    """Returns the function that trains for each row of the table."""
-    of_fit = {name: functools.partial(with_fit, name) for name in features(SIZES["small"])}
-    others = {"`compare`": with_compare, "`nodes.simulate`": with_simulate}
-    return {
+def loop_on_mesh(step: Callable[..., Any], inputs: Any, size: Size, mark: Mark) -> None:
+    """Shards the state and the batch over a mesh, and waits for each step."""
+    inputs = jaxdec.nodes.shard(inputs, jaxdec.nodes.make_mesh(size.nodes))
+    loop(lambda *args, phase: jax.block_until_ready(step(*args, phase=phase)), *inputs, size, mark)
+
+
+def with_shard_map(size: Size, mark: Mark) -> None:
+    n, mesh = size.nodes, jaxdec.nodes.make_mesh(size.nodes)
+
+    def of_device(hop: int, state: Any, batch: Any) -> Any:
+        new, opt_state = jax.vmap(functools.partial(node_step, OPTIMIZER))(state, batch)
+        theirs = jax.lax.ppermute(state[0], "node", [(i, (i + hop) % n) for i in range(n)])
+        return jax.tree.map(lambda y, x, z: y + (z - x) / 2, new, state[0], theirs), opt_state
+
+    sharded = jax.shard_map(mesh=mesh, in_specs=jax.P("node"), out_specs=jax.P("node"))
+    rounds = [functools.partial(of_device, 2**k) for k in range(n.bit_length() - 1)]
+    steps = [jax.jit(sharded(each), donate_argnums=0) for each in rounds]
+
+    def step(state: Any, batch: Any, phase: int) -> Any:
+        return steps[phase % len(steps)](state, batch)
+
+    loop_on_mesh(step, stacked(OPTIMIZER, size), size, mark)
+
+
+def with_on_mesh(size: Size, mark: Mark) -> None:
+    optimizer, step = gossiping(size)
+    step = jaxdec.nodes.on_mesh(step, jaxdec.nodes.make_mesh(size.nodes))
+    loop_on_mesh(step, stacked(optimizer, size), size, mark)
+
+
+def with_nodes(size: Size, mark: Mark) -> None:
+    graph = jaxdec.topology.one_peer_exponential(size.nodes)
+    nodes = jaxdec.Nodes(jaxdec.nodes.make_mesh(size.nodes), graph)
+    step = nodes.jit(functools.partial(node_step, OPTIMIZER), params=lambda state: state[0])
+    state = nodes.stack((size.model(), OPTIMIZER.init(size.model())))
+    loop_on_mesh(step, (state, size.batch()), size, mark)
+
+
+def with_plain_mpi(size: Size, mark: Mark) -> None:
+    from mpi4py import MPI
+
+    (flat, unravel), rank = ravel_pytree(size.model()), MPI.COMM_WORLD.rank
+
+    @functools.partial(jax.jit, donate_argnums=0)
+    def mixed(state: Any, batch: Any, theirs: jax.Array) -> Any:
+        new, opt_state = node_step(OPTIMIZER, (unravel(state[0]), state[1]), batch)
+        return ravel_pytree(new)[0] + (theirs - state[0]) / 2, opt_state
+
+    def step(state: Any, batch: Any, phase: int) -> Any:
+        MPI.COMM_WORLD.Sendrecv_replace(theirs := np.array(state[0]), 1 - rank, source=1 - rank)
+        return mixed(state, batch, theirs)
+
+    batch = jax.tree.map(lambda x: x[rank::2], size.batch())
+    loop(step, (flat, OPTIMIZER.init(size.model())), batch, size, mark)
+
+
+PLACES: dict[str, Rows] = {
+    "one device": {
         "plain JAX": with_plain_jax,
-        **of_fit,
+        **{name: functools.partial(with_feature, name) for name in features(SIZES["small"])},
         "a checkpoint in each lap": with_workdir,
-        **others,
-    }
+        "`compare`": with_compare,
+        "`nodes.simulate`": with_simulate,
+    },
+    "mesh": {
+        "mesh: plain `shard_map`": with_shard_map,
+        "mesh: defaults": with_fit,
+        "mesh: `Nodes.jit`": with_nodes,
+        "mesh: `nodes.on_mesh`": with_on_mesh,
+    },
+    "MPI": {
+        "MPI: plain mpi4py": with_plain_mpi,
+        'MPI: `engine="host"`': functools.partial(with_fit, engine="host"),
+        'MPI: `engine="async"`': functools.partial(with_fit, engine="async", topology="chain"),
+    },
+}
 
 
-def measure(row: str, size: str) -> dict[str, Any]:
-    """Returns the CPU seconds of a step in the quickest later lap, and all others as start-up."""
+def measure(train: Callable[[Size, Mark], None], size: Size) -> dict[str, float] | None:
+    """Returns the CPU seconds of a step in the quickest later lap, and all others as start-up.
+
+    Under MPI, only rank 0 has a result.
+    """
     jax.clear_caches()
     began, marks = time.process_time(), {}
-    rows()[row](SIZES[size], lambda step: marks.update({step: time.process_time()}))
+    train(size, lambda step: marks.update({step: time.process_time()}))
+    if os.environ.get("OMPI_COMM_WORLD_RANK", "0") != "0":
+        return None
     steps, seconds = np.array(list(marks.items())).T
     step = float(np.min(np.diff(seconds) / np.diff(steps)))
-    return {"row": row, "size": size, "start": seconds[-1] - began - steps[-1] * step, "step": step}
+    return {"start": seconds[-1] - began - steps[-1] * step, "step": step}
+
+
+def measure_place(place: str, name: str) -> None:
+    """Prints a line of results for each row of a place."""
+    size, rows = SIZES[name], PLACES[place]
+    if place == "MPI":  # A lap keeps its number of gradients.
+        jaxdec.initialize(engine="host")
+        size = size._replace(nodes=2, lap=size.lap * size.nodes // 2)
+    tiny = SIZES["small"]._replace(nodes=2, lap=1)
+    warm_up = functools.partial(with_fit, engine="host") if place == "MPI" else with_workdir
+    warm_up(tiny, lambda step: None)  # It imports what the others need.
+    for row, train in rows.items():
+        if seconds := measure(train, size):
+            print(json.dumps({"row": row, "size": name} | seconds), flush=True)
+
+
+def output_of(*command: object, devices: int = 1) -> str:
+    """Runs a command on CPU devices, without a cache of compiled programs."""
+    variables = {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(devices)}
+    variables |= {"JAX_ENABLE_COMPILATION_CACHE": "false", "OMPI_MCA_btl": "self,sm"}
+    return subprocess.check_output(list(map(str, command)), env=os.environ | variables, text=True)
+
+
+def of_place(place: str, name: str) -> list[dict[str, Any]]:
+    """Measures the rows of a place in processes of their own."""
+    mpirun = [pathlib.Path(sys.executable).with_name("mpirun"), "--allow-run-as-root"]
+    launcher = [*mpirun, "--oversubscribe", "-n", 2] if place == "MPI" else []
+    command = [*launcher, sys.executable, "-m", "experiments.small_runs.features", place, name]
+    printed = output_of(*command, devices=SIZES[name].nodes if place == "mesh" else 1)
+    return [json.loads(line) for line in printed.splitlines()]
+
+
+def of_command(name: str) -> dict[str, Any]:
+    """Measures `jaxdec train`, which takes no callbacks, by a short and a long run."""
+
+    def seconds(steps: int) -> float:
+        before = os.times()
+        with tempfile.TemporaryDirectory() as folder:
+            flags = [f"--config={residual_mlp.__file__}:{name}", f"--config.steps={steps}"]
+            output_of(sys.executable, "-m", "jaxdec", "train", *flags, f"--workdir={folder}")
+        after = os.times()
+        user = after.children_user - before.children_user
+        return user + after.children_system - before.children_system
+
+    lap = SIZES[name].lap
+    short, long = seconds(LAPS * lap), seconds((LAPS + LONG) * lap)
+    step = (long - short) / (LONG * lap)
+    return {"row": "`jaxdec train`", "size": name, "start": short - LAPS * lap * step, "step": step}
 
 
 def tables() -> dict[str, str]:
     """Returns the README's table."""
     lines = {(x["row"], x["size"]): x for x in study.read_lines(FOLDER, RESULTS)}
+    baselines = {row: next(iter(rows)) for rows in PLACES.values() for row in rows}
 
     def cells(row: str, size: str) -> list[str]:
-        line, plain = lines[row, size], lines["plain JAX", size]
+        line, plain = lines[row, size], lines[baselines.get(row, "plain JAX"), size]
         ratio = line["step"] / plain["step"]
         return [f"{line['start']:.1f}", f"{1000 * line['step']:.2f} ({ratio:.1f}×)"]
 
     header = [f"{size}: {what}" for size in SIZES for what in ("start-up, s", "step, ms")]
-    table = [[row, *(x for size in SIZES for x in cells(row, size))] for row in rows()]
+    rows = dict.fromkeys(row for row, _ in lines)
+    table = [[row, *(x for size in SIZES for x in cells(row, size))] for row in rows]
     return {"features": study.markdown(["", *header], table)}
 
 
 def main() -> None:
     """Runs the study, and rewrites its results and its table."""
-    jax.config.update("jax_enable_compilation_cache", False)
-    measure("a checkpoint in each lap", "small")  # It imports what the others need.
-    study.write_lines(FOLDER, [measure(row, size) for size in SIZES for row in rows()], RESULTS)
+    lines = []
+    for name in SIZES:
+        lines += [*of_place("one device", name), of_command(name)]
+        lines += of_place("mesh", name) + of_place("MPI", name)
+    study.write_lines(FOLDER, lines, RESULTS)
     study.report(FOLDER, tables())
 
 
 if __name__ == "__main__":
-    main()
+    if sys.argv[1:]:
+        measure_place(*sys.argv[1:])
+    else:
+        main()
