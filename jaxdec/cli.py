@@ -96,6 +96,8 @@ def _imported(command: Command) -> Callable[[], int | None]:
     try:
         return pkgutil.resolve_name(f"{command.module}:{command.function}")
     finally:
+        gc.freeze()
+        gc.unfreeze()  # All objects are now in the oldest generation, which is rarely searched.
         gc.enable()
 
 

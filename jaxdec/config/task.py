@@ -29,6 +29,7 @@ OBJECTS = "jaxdec.fit"
 # another group has a slash, as in "algorithm/scale_to_nodes".
 SHADOWED = "shadowed_fields"
 _UNNAMED = "config.py"  # The name of a stored config file that defines no task.
+_compile = functools.lru_cache(16)(compile)  # A sweep executes its file twice for each run.
 
 
 class Lines(list[str]):
@@ -258,7 +259,7 @@ def execute(path: str, source: str, name: str | None = None) -> types.ModuleType
     module = types.ModuleType(name or pathlib.Path(path).stem)
     module.__file__ = str(pathlib.Path(path).absolute())
     try:
-        exec(compile(source, module.__file__, "exec"), vars(module))
+        exec(_compile(source, module.__file__, "exec"), vars(module))
     except Exception as error:
         raise ConfigError(f"{path} cannot be imported: {format_error(error, path)}") from error
     return module

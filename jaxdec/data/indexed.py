@@ -77,7 +77,10 @@ class Arrays:
 
     def take(self, indices: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
         del rng
-        batch = jax.tree.map(lambda x: x[indices], self.tree)
+        # `take` is faster than indexing, but would first copy all of any other array.
+        batch = jax.tree.map(
+            lambda x: x.take(indices, axis=0) if x.flags.carray else x[indices], self.tree
+        )
         if indices.ndim == 1:
             return self._normalizer.check_integers(batch, self._name)
         self._normalizer.check_integers(jax.tree.map(merged, batch), self._name)

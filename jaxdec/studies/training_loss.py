@@ -55,7 +55,9 @@ def compute(run: Run, mean: PyTree, folder: storage.Path | None) -> dict[str, fl
     settings, memo = run.settings, {} if run.shared is None else run.shared
     score = memo.setdefault((TRAINING_LOSS, settings.accumulate), _scorer(run.program))
     steps = min(math.ceil(EXAMPLES / settings.batch_size), MAX_STEPS, settings.steps)
-    batches = sources.drawn(run.data.node_batches(run.data.own_nodes, steps))
+    source = run.data.node_batches(run.data.own_nodes, steps)
+    # Reading a few batches from arrays takes less time than starting threads for it.
+    batches = (source[i] for i in range(steps)) if run.data.reads_table else sources.drawn(source)
     shared = jax.device_put((mean, run.program.model.frozen, np.int32(settings.steps)))
     scores = [np.array(score(*shared, x), float) for x in itertools.islice(batches, steps)]
     own = json.dumps(np.concatenate(scores, axis=1).tolist())

@@ -20,6 +20,7 @@ from absl import logging
 from etils import epy
 
 from jaxdec import storage
+from jaxdec._arrays import is_key, tree_bytes
 from jaxdec.errors import ConfigError, print_warning
 from jaxdec.storage import (
     as_checkpoint_error,
@@ -47,6 +48,7 @@ Window = list[dict[str, list[float]]]
 NOTICE = "JAXDEC_NOTICE_SECONDS"
 # Orbax would give up on a slow disk after 20 minutes. The watchdog notices a lost process.
 _TIMEOUT_SECONDS = 7 * 24 * 3600
+_SMALL_BYTES = 2**22
 
 
 def is_saved(folder: storage.Path) -> bool:
@@ -242,8 +244,10 @@ class Checkpoints:
             Checkpoints.wait(self)
 
     def _arguments(self, state: Any) -> Any:
-        arguments = streaming.arguments if self._streams else ocp.args.StandardSave
-        return arguments(state, save_args=jax.tree.map(_save_args, state))
+        save_args = jax.tree.map(_save_args, state)
+        if self._streams:
+            return streaming.arguments(state, save_args)
+        return ocp.args.StandardSave(_on_host_if_small(state), save_args=save_args)
 
     def wait(self) -> None:
         """Waits until the latest save has finished."""
@@ -341,6 +345,15 @@ class InMemory:
 def as_stored(state: TrainState, *, is_shared: bool) -> Any:
     """Returns the arrays that a checkpoint of `state` holds."""
     return empty_arrays.padded(across_nodes.without_copies(state) if is_shared else state)
+
+
+def _on_host_if_small(state: Any) -> Any:
+    """Copies a small state from its device. Orbax then saves no shardings, which takes longer."""
+    leaves = jax.tree.leaves(state)
+    is_local = all(isinstance(x, jax.Array) and len(x.devices()) == 1 for x in leaves)
+    if jax.process_count() > 1 or not is_local or any(map(is_key, leaves)):
+        return state
+    return jax.tree.map(np.array, state) if tree_bytes(state) <= _SMALL_BYTES else state
 
 
 def _save_args(x: Any) -> ocp.SaveArgs:

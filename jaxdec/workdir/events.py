@@ -5,6 +5,7 @@ thread dies, and the run then blocks forever. The package is imported late, beca
 PyTorch is installed.
 """
 
+import functools
 import math
 import socket
 import struct
@@ -32,8 +33,8 @@ def header(purged: int | None) -> bytes:
 
 
 def scalars(record: Mapping[str, Any]) -> bytes:
-    """Returns the events for a log record. A per-node list gives one scalar for each node."""
-    from tensorboardX.summary import scalar
+    """Returns the event for a log record. A per-node list gives one scalar for each node."""
+    from tensorboardX.proto.summary_pb2 import Summary
 
     values: dict[str, float] = {}
     for name, value in record.items():
@@ -41,7 +42,18 @@ def scalars(record: Mapping[str, Any]) -> bytes:
             values |= {f"{name}/{node}": x for node, x in enumerate(value) if x is not None}
         elif name != "step" and not math.isnan(value):
             values[name] = value
-    return b"".join(_event(step=record["step"], summary=scalar(*each)) for each in values.items())
+    summary = Summary()
+    for name, value in values.items():
+        summary.value.add(tag=_tag(name), simple_value=value)
+    return _event(step=record["step"], summary=summary)
+
+
+@functools.cache
+def _tag(name: str) -> str:
+    """Returns a metric's name without the characters that TensorBoard does not allow."""
+    from tensorboardX.summary import scalar
+
+    return scalar(name, 0.0).value[0].tag
 
 
 def text(step: int, name: str, content: str) -> bytes:

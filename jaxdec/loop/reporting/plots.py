@@ -8,8 +8,8 @@ import textwrap
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any
 
-import networkx as nx
 import numpy as np
+from etils import epy
 from matplotlib import ticker
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -21,6 +21,9 @@ from jaxdec.errors import warn_on_failure
 from jaxdec.loop.reporting.metrics import LOGGED, OF_NODES, logged_by_callbacks
 from jaxdec.topology import Topology, changing
 from jaxdec.topology.labels import are_positions
+
+with epy.lazy_imports():
+    import networkx as nx
 
 MOST_PANELS = 8
 MOST_NODES = 256  # A larger graph would be illegible, and take minutes to draw.
