@@ -1,6 +1,7 @@
 """Reads tables, whose cells are separated by commas, semicolons, tabs, bars or spaces."""
 
 import csv
+import functools
 import itertools
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -38,8 +39,7 @@ def separator_of(line: str) -> str:
 def split(line: str, separator: str) -> list[str]:
     """Returns the cells of a line of names or numbers, without padding or empty ones at its end."""
     line = " ".join(line.split()) if separator == " " else line
-    csv.field_size_limit(limits.RECORD.most)
-    cells = next(csv.reader([line], delimiter=separator, skipinitialspace=True), [])
+    cells: list[str] = next(_reader([line], delimiter=separator, skipinitialspace=True), [])
     cells = [cell.strip("\ufeff\x1a").strip() for cell in cells]
     while cells and not cells[-1]:
         cells.pop()
@@ -60,8 +60,7 @@ def records(
     names = [name or f"column {i}" for i, name in enumerate(header, 1)]
     if dialect["delimiter"] == "\t" and _is_unquoted(path, skipped, len(names)):
         dialect = {"delimiter": "\t", "quoting": csv.QUOTE_NONE}
-    # Where some lines end in a bare line feed, carriage returns are a cell's own.
-    has_bare_ends = any(x[-1] == "\n" and x[-2:] != "\r\n" for x in text.lines(path, ""))
+    has_bare_ends = functools.cache(lambda: _has_bare_ends(path))  # Few files need this pass.
     with text.opened(path, "") as file:
         for number, cells in _rows(path, file, skipped, **dialect):
             if not "".join(cells).strip() or _names(cells) == header:  # Joined files repeat it.
@@ -72,7 +71,8 @@ def records(
                     f"{len(names)} names; put text that contains {dialect['delimiter']!r} in "
                     "double quotes"
                 )
-            cells = cells if has_bare_ends else [re.sub(r"\r\r?\n|\r", "\n", x) for x in cells]
+            if any("\r" in x for x in cells) and not has_bare_ends():
+                cells = [re.sub(r"\r\r?\n|\r", "\n", x) for x in cells]
             yield number, dict(zip(names, cells, strict=False)), file.progress()
 
 
@@ -100,6 +100,11 @@ def _names(cells: list[str]) -> list[str]:
     return names[: max((i for i, name in enumerate(names, 1) if name), default=0)]
 
 
+def _has_bare_ends(path: text.Path) -> bool:
+    """Returns whether a line ends in a bare line feed. Carriage returns are then a cell's own."""
+    return any(x[-1] == "\n" and x[-2:] != "\r\n" for x in text.lines(path, ""))
+
+
 def _is_unquoted(path: text.Path, skipped: int, width: int) -> bool:
     """Returns whether the quotation marks of TSV are just text, as many programs write it.
 
@@ -120,12 +125,17 @@ def _is_unquoted(path: text.Path, skipped: int, width: int) -> bool:
     return joins and all(is_row(line) for line in body if line.strip())
 
 
+def _reader(lines: Iterable[str], **dialect: Any) -> Any:
+    csv.field_size_limit(limits.RECORD.most)  # The module has one limit for all of its readers.
+    return csv.reader(lines, **dialect)
+
+
 def _rows(
     path: text.Path, lines: Iterable[str], skipped: int, **dialect: Any
 ) -> Iterator[tuple[int, list[str]]]:
     """Yields the first line's number and the cells of each row after `skipped` lines."""
     body = (line for line in itertools.islice(lines, skipped, None) if line != "\x1a")
-    reader, number = csv.reader(body, strict=True, **dialect), skipped + 1
+    reader, number = _reader(body, strict=True, **dialect), skipped + 1
     try:
         for cells in reader:
             yield number, cells
