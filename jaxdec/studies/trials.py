@@ -203,14 +203,14 @@ def train(families: Sequence[Family], console: Console) -> Iterator[Sequence[Tri
     Runs that had finished before come first, so that a workdir of another experiment is reported
     before anything is trained.
     """
-    finished, alone = [], []
-    simulated = collections.defaultdict(list)
+    alone = []
+    finished, simulated = collections.defaultdict(list), collections.defaultdict(list)
     for family in families:
         for trial in family.trials:
             if not family.capacity:
                 alone.append((family, trial))
             elif trial.folder is not None and (trial.folder / "summary.json").exists():
-                finished.append((family, trial))
+                finished[family, family.compiled_rate(trial)].append(trial)
             else:
                 simulated[family, family.compiled_rate(trial)].append(trial)
     devices = [_Device(device) for device in _usable_devices()]
@@ -222,19 +222,24 @@ def train(families: Sequence[Family], console: Console) -> Iterator[Sequence[Tri
     count = sum(len(family.trials) for family in families)
     total = sum(len(family.trials) * family.steps for family in families)
     bar = ProgressBar(console, f"{count} runs", total)
+
+    def at_once(some: Sequence[_Batch]) -> list[Trial]:
+        with silenced():
+            _train_at_once(list(zip(devices, some, strict=False)), bar)
+        trainer.release_memory()
+        return [trial for batch in some for trial in batch.trials]
+
     with keeping_compiled(), no_gc_of_existing_objects(), bar:
-        for family, trial in finished + alone:
+        for batch in _divided([_Batch(*key, trials) for key, trials in finished.items()], 1):
+            yield at_once([batch])  # This checks them, and trains only any further steps.
+        for family, trial in alone:
             with family.naming(), silenced():
                 _train_alone(trial)
             trainer.release_memory()
             bar.advance(family.steps)
             yield [trial]
         for first in range(0, len(batches), len(devices)):
-            at_once = batches[first : first + len(devices)]
-            with silenced():
-                _train_at_once(list(zip(devices, at_once, strict=False)), bar)
-            trainer.release_memory()
-            yield [trial for batch in at_once for trial in batch.trials]
+            yield at_once(batches[first : first + len(devices)])
 
 
 def _usable_devices() -> Sequence[jax.Device | None]:
