@@ -8,7 +8,7 @@ import importlib.util
 import os
 import sys
 import sysconfig
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import jaxdec
@@ -23,15 +23,26 @@ _LIBRARIES = (sysconfig.get_path("stdlib") + os.sep, os.path.dirname(jaxdec.__fi
 
 
 class Code:
-    """The user's modules as they are now. Each file is read once."""
+    """The user's modules as they are now. Each file is read once.
 
-    def __init__(self) -> None:
+    Args:
+      locate: Returns the path of a module, or None. The default searches as `import` does.
+
+    Attributes:
+      found: The path and the source of each module that `modules` has returned.
+    """
+
+    def __init__(self, locate: Callable[[str], str | None] | None = None):
+        self.found: dict[str, tuple[str, str]] = {}
+        self._locate = locate or _origin
         self._imported: dict[str | None, dict[str, str]] = {None: {}}
 
     def modules(self, fields: Mapping[str, Any]) -> dict[str, str]:
         """Returns the source of each module that a config's file imports, directly or not."""
         if (source := fields["task"]["source"]) not in self._imported:
-            self._imported[source] = _imported(source)
+            found = _imported(source, self._locate)
+            self._imported[source] = {name: text for name, (_, text) in found.items()}
+            self.found |= found
         return self._imported[source]
 
     def of_config(self, fields: Mapping[str, Any]) -> str | None:
@@ -51,7 +62,7 @@ class Code:
         """
         before = workdir.read_or_empty(folder / FILE) if is_saved(folder) else {}
         known = {name: _digest(name, source) for name, source in self.modules(fields).items()}
-        others = {name: _digest(name, source) for name, source in _loaded() if name not in known}
+        others = {name: _digest(name, source) for name, _, source in loaded() if name not in known}
         if (now := others | before | known | {_USED: self.of_config(fields)}) != before:
             with storage.as_checkpoint_error(f"creating {folder}"):
                 folder.mkdir(parents=True, exist_ok=True)
@@ -59,15 +70,15 @@ class Code:
         return sorted(name for name in others if others[name] != now[name])
 
 
-def _imported(source: str) -> dict[str, str]:
-    found: dict[str, str] = {}
+def _imported(source: str, locate: Callable[[str], str | None]) -> dict[str, tuple[str, str]]:
+    found: dict[str, tuple[str, str]] = {}
     unread = [("", source)]  # Sources, and the packages of their relative imports.
     while unread:
         for name in set(_import_statements(*unread.pop())) - found.keys():
-            spec = _spec(name)
-            if spec and (text := _own_source(str(spec.origin))) is not None:
-                found[name] = text
-                unread.append((name if spec.submodule_search_locations else _parent(name), text))
+            if (path := locate(name)) and (text := _own_source(path)) is not None:
+                found[name] = path, text
+                is_package = os.path.basename(path) == "__init__.py"
+                unread.append((name if is_package else _parent(name), text))
     return found
 
 
@@ -89,6 +100,10 @@ def _parent(name: str) -> str:
     return name.rpartition(".")[0]
 
 
+def _origin(name: str) -> str | None:
+    return getattr(_spec(name), "origin", None)
+
+
 def _spec(name: str) -> importlib.machinery.ModuleSpec | None:
     """Finds a module without importing it or its package."""
     if not _parent(name):
@@ -100,12 +115,12 @@ def _spec(name: str) -> importlib.machinery.ModuleSpec | None:
     return importlib.machinery.PathFinder.find_spec(last, list(places)) if places else None
 
 
-def _loaded() -> Iterator[tuple[str, str]]:
-    """Yields the name and source of the user's modules in this process, but the main program."""
+def loaded() -> Iterator[tuple[str, str, str]]:
+    """Yields the name, path and source of the user's loaded modules, but not the main program."""
     for name, module in list(sys.modules.items()):
-        source = _own_source(str(getattr(module, "__dict__", {}).get("__file__")))
-        if source is not None and not name.endswith("_main__"):
-            yield name, source
+        path = str(getattr(module, "__dict__", {}).get("__file__"))
+        if (source := _own_source(path)) is not None and not name.endswith("_main__"):
+            yield name, path, source
 
 
 def _own_source(path: str) -> str | None:
@@ -113,7 +128,7 @@ def _own_source(path: str) -> str | None:
     if f"-packages{os.sep}" in path or path.startswith(_LIBRARIES) or not path.endswith(".py"):
         return None
     # The file may have been removed or half edited since it was imported.
-    with contextlib.suppress(OSError, SyntaxError):
+    with contextlib.suppress(OSError, SyntaxError, ValueError):
         _digest("", source := task.read(path))
         return source
     return None

@@ -231,7 +231,7 @@ def train(families: Sequence[Family], console: Console) -> Iterator[Sequence[Tri
 
     with keeping_compiled(), no_gc_of_existing_objects(), bar:
         for batch in _divided([_Batch(*key, trials) for key, trials in finished.items()], 1):
-            yield at_once([batch])  # This checks them, and trains only any further steps.
+            yield at_once([batch])  # This only checks them.
         for family, trial in alone:
             with family.naming(), silenced():
                 _train_alone(trial)

@@ -15,13 +15,14 @@ from jaxdec.loop import messages
 from jaxdec.loop.identity import fingerprint
 from jaxdec.loop.reporting.metrics import history_of, read_records
 from jaxdec.migration import sweeps as migration
-from jaxdec.studies import rows, training_loss, tuning
+from jaxdec.studies import edits, rows, training_loss, tuning
 from jaxdec.studies.outcome import SPLIT, Outcome
 from jaxdec.workdir import workdir
 
 # {"format": 2, "runs": [entry, ...]}, with all runs of the latest `compare` or sweep. An entry has
 # "label", "seed", "settings" and "folder", or in place of that a "row" of results.jsonl. It may
-# have "diverged" and "outdated", which give the reason.
+# have "diverged" and "outdated", which give the reason. A sweep also notes its "files", and for
+# each entry the config's "file" and a digest of the "used" code. See `edits`.
 INDEX = "comparison.json"
 Entry = dict[str, Any]
 
@@ -41,9 +42,9 @@ def run_path(variant: str, seed: int, rate: float | None) -> str:
     return f"{name}/seed_{seed}" if rate is None else f"{name}/lr_{rate}/seed_{seed}"
 
 
-def write_index(folder: storage.Path, entries: Sequence[Entry]) -> None:
+def write_index(folder: storage.Path, entries: Sequence[Entry], **others: Any) -> None:
     """Lists the runs of a comparison or a sweep in its folder."""
-    workdir.write_json(folder / INDEX, {"format": 2, "runs": entries})
+    workdir.write_json(folder / INDEX, {"format": 2, "runs": entries, **others})
 
 
 def sweep_entries(
@@ -87,6 +88,25 @@ def outcomes(folder: storage.Path, entries: Sequence[Entry]) -> dict[str, list[O
     return found
 
 
+def marked(folder: storage.Path) -> dict[str, list[Outcome]]:
+    """Reads the runs of a current index, and marks the labels of those whose code was edited."""
+    index = _read_json(folder / INDEX)
+    found, edited = outcomes(folder, index["runs"]), edits.Edits(index.get("files", {}))
+    if not edited.paths:
+        return found
+    runs, outdated = {label: iter(each) for label, each in found.items()}, {}
+    for entry in index["runs"]:
+        label, config = entry["label"], next(runs[entry["label"]]).config
+        if "task" in config and edited.affect(config, entry["file"], entry["used"]):
+            outdated[label] = f"{label} (outdated)"
+    effect = f"{', '.join(outdated)} may be outdated" if outdated else "it may list other runs now"
+    warn(
+        f"{edited.paths[0]} has changed since the sweep in {folder} ran, so {effect}; repeat its "
+        "command `jaxdec sweep`"
+    )
+    return {outdated.get(label, label): each for label, each in found.items()}
+
+
 def read(folders: Sequence[storage.Path]) -> dict[str, list[Outcome]]:
     """Reads the configs and metrics of all runs in `folders` and their subfolders.
 
@@ -128,8 +148,9 @@ def _is_study(folder: storage.Path) -> bool:
 def _variants(folder: storage.Path) -> dict[str, list[Outcome]]:
     """Reads the runs of a comparison or a sweep."""
     index = _read_json(folder / INDEX)
-    entries = index["runs"] if index.get("format") == 2 else None
-    if entries is None:
+    if is_current := index.get("format") == 2:
+        entries = index["runs"]
+    else:
         entries = migration.entries(index, list(rows.read(folder).values()), sweep_entries)
     if any("row" in entry for entry in entries):
         warn(
@@ -141,7 +162,7 @@ def _variants(folder: storage.Path) -> dict[str, list[Outcome]]:
             f"{len(reasons)} runs of {folder} count as unfinished, because {reasons[0]}; repeat "
             "its command `jaxdec sweep`"
         )
-    variants = outcomes(folder, entries)
+    variants = marked(folder) if is_current else outcomes(folder, entries)
     if not any("steps" in run.config or run.diverged for x in variants.values() for run in x):
         raise ConfigError(f"{folder} holds no run that has started; train one first")
     return variants

@@ -1,5 +1,6 @@
 """Each row of a sweep equals that run of `jaxdec train`, and only missing runs are trained."""
 
+import contextlib
 import itertools
 import json
 import os
@@ -337,6 +338,46 @@ def test_an_edit_retrains_only_the_runs_of_that_method(place, own_module, steps)
     assert os.path.exists(f"{folder}/plots/loss.png")
 
 
+@pytest.mark.slow
+@pytest.mark.weekly("in the config")
+@pytest.mark.parametrize("place", ["imported", "in the config"])
+def test_compare_marks_an_edited_method_without_executing_it(place, own_module, monkeypatch):
+    edited = pathlib.Path("parts.py" if place == "imported" else "mine.py").absolute()
+    folder = pathlib.Path("w").absolute()
+
+    def labels(warning=None):
+        with pytest.warns(UserWarning, match=warning) if warning else contextlib.nullcontext():
+            return list(workdirs.read([folder]))
+
+    def sweep():
+        assert runs.call("sweep", "--config=mine.py", "--workdir=w").returncode == 0
+
+    own_module(code := METHODS.replace("SCALE", "0.5"))
+    added = [{"label": "old"}, {"label": "new", "algorithm.name": "mine"}]
+    read(added, ("import parts" if place == "imported" else code) + TASK)
+    sweep()
+    before = edited.read_text()
+    edited.write_text(before + "# A comment.")
+    assert labels() == ["old", "new"]
+    edited.write_text(before.replace("scale=0.5", "scale=1"))
+    with monkeypatch.context() as elsewhere:
+        elsewhere.chdir(folder)
+        elsewhere.setattr(sys, "path", [x for x in sys.path if x != str(folder.parent)])
+        elsewhere.delitem(sys.modules, "parts", raising=False)
+        warning = f"{edited.name} has changed since the sweep in .* ran, so new may be outdated"
+        assert labels(warning) == ["old", "new (outdated)"]
+        for text in ("open('executed', 'w')", "def half("):
+            edited.write_text(before + text)
+            assert labels("new may be outdated")[1] == "new (outdated)"
+        assert not os.path.exists("executed")
+    edited.unlink()
+    assert labels() == ["old", "new"]
+    edited.write_text(before + "def unused(): pass")
+    assert labels("so it may list other runs now") == ["old", "new"]
+    sweep()
+    assert labels() == ["old", "new"]
+
+
 def test_an_argument_is_a_field_only_for_its_function(own_module):
     own_module(METHODS.replace("SCALE", "1"))
     added = [{"algorithm.scale": 2, "algorithm.name": "mine"}]
@@ -359,6 +400,9 @@ def test_changed_code_that_no_import_statement_reveals_is_noticed(own_module):
         return sweeps.sweep(read([overrides], source), "w")[0]["eval/a"]
 
     assert sweep(48, 1) == sweep("48  # a comment", 1) == 1
+    own_module("N = 48")
+    with pytest.warns(UserWarning, match="parts.py has changed since the sweep in w ran"):
+        assert list(workdirs.read([pathlib.Path("w")])) == ["dsgd (outdated)"]
     with pytest.warns(UserWarning, match="the code of parts has changed since 1 of the runs"):
         sweep(48, 2)
     assert outdated() == ["the code of parts has changed"]
