@@ -94,15 +94,16 @@ class Store:
         if folder is None:
             yield False
             return
-        summary = self._create(folder)
+        summary = self._finished_summary(folder)
         if summary is not None:
             self._check_task(folder, finished=True)
             self.run, self.summary = self._with_frozen(folder), summary
             self.records = self.agreed(read_records(folder))
             yield True
             return
-        self.on_each_disk(lambda: check_locks(folder), ConfigError)
+        self.on_each_disk(lambda: _make(folder), ConfigError)
         with lock.locked(folder, self.on_each_disk):
+            self.on_each_disk(lambda: workdir.create(folder, config), ConfigError)
             self._check_task_and_scoring(folder)
             if self.source is None:
                 self._saved_config = self._config_in(folder)
@@ -241,10 +242,10 @@ class Store:
     def _open_source(self, source: restore.Source) -> Saved:
         return stored.StoredState(source.folder, source.step)
 
-    def _create(self, folder: storage.Path) -> dict[str, Any] | None:
-        """Creates or checks the workdir, and returns its summary if the run has finished."""
+    def _finished_summary(self, folder: storage.Path) -> dict[str, Any] | None:
+        """Checks the workdir, and returns its summary if the run has finished."""
         config = self.run.config
-        return self.on_each_disk(lambda: workdir.create_or_resume(folder, config), ConfigError)
+        return self.on_each_disk(lambda: workdir.finished_summary(folder, config), ConfigError)
 
     def _check_task(self, folder: storage.Path, *, finished: bool) -> None:
         run = self.run
@@ -281,3 +282,11 @@ class Store:
             return collect_result(self.run, self.folder, saved, self.records, self.summary)
         assert isinstance(self.checkpoints, InMemory)
         return collect_result(self.run, None, self.checkpoints.state, self.records, self.summary)
+
+
+def _make(folder: storage.Path) -> None:
+    with workdir.as_unusable(folder):
+        folder.mkdir(parents=True, exist_ok=True)
+        if not (folder / lock.FILE).exists():  # Only a write shows that a bucket is missing.
+            (folder / lock.FILE).write_bytes(b"")
+        check_locks(folder)

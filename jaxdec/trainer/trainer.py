@@ -317,8 +317,9 @@ def simulate(config: ConfigDict, folder: storage.PathLike) -> dict[str, Any]:
     console.print(f"method: {config.clock.method}, on the virtual clock")
     if not config.clock.timing_only:
         return train_and_evaluate(config, folder)
-    if (summary := workdir.create_or_resume(folder, config)) is None:
+    if (summary := workdir.finished_summary(folder, config)) is None:
         with lock.locked(folder):
+            workdir.create(folder, config)
             workdir.write_json(folder / "summary.json", summary := timing.timed(config, folder))
     console.print(summary_table(summary))
     return summary

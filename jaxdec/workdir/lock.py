@@ -13,6 +13,8 @@ from jaxdec.errors import ConfigError, print_warning
 from jaxdec.storage import as_checkpoint_error, retried
 from jaxdec.workdir import lease
 
+FILE = "lock"
+
 
 @contextlib.contextmanager
 def locked(
@@ -64,7 +66,7 @@ def _acquire(folder: storage.Path, held: contextlib.ExitStack) -> Iterator[bool]
 
 def _flock(folder: storage.Path, name: str, held: contextlib.ExitStack) -> bool:
     """Adds a lock of the file system to `held`, or returns False if that has no locks."""
-    path = folder / "lock"
+    path = folder / FILE
     with as_checkpoint_error(f"writing {path}"):
         folder.mkdir(parents=True, exist_ok=True)
         # Unbuffered, so that closing it does not repeat a write that has failed.

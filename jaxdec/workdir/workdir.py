@@ -46,23 +46,29 @@ HARMLESS = _MAY_CHANGE - {
 _SIZES = ("nodes", "batch_size", "accumulate")  # An elastic run fits these to its job.
 
 
-def create_or_resume(workdir: storage.Path, config: ConfigDict) -> dict[str, Any] | None:
-    """Writes config.json to a new workdir, or checks that an existing one holds the same run.
+def finished_summary(workdir: storage.Path, config: ConfigDict) -> dict[str, Any] | None:
+    """Returns the summary if the run of `config` has finished in a workdir. Writes nothing.
 
-    Returns:
-      The run's summary if it has already finished, or else None.
+    Raises:
+      ConfigError: The folder holds a different run, or cannot be read.
+    """
+    if not check(workdir, config):
+        return None
+    with as_unusable(workdir):
+        _warn_of_changes(workdir, config)
+        return read_summary(workdir)
+
+
+def create(workdir: storage.Path, config: ConfigDict) -> None:
+    """Writes config.json, unless it exists. Hold the lock, or another job could replace it.
 
     Raises:
       ConfigError: The folder holds a different run, or cannot be written.
     """
-    with _as_unusable(workdir):
-        workdir.mkdir(parents=True, exist_ok=True)
-        if check(workdir, config):
-            _warn_of_changes(workdir, config)
-        else:
-            text = json.dumps(serialization.to_json(config), indent=2) + "\n"
+    if not check(workdir, config):
+        text = json.dumps(serialization.to_json(config), indent=2) + "\n"
+        with as_unusable(workdir):
             storage.write_atomically(workdir / "config.json", text.encode())
-        return read_summary(workdir)
 
 
 def check(workdir: storage.Path, config: ConfigDict) -> bool:
@@ -72,7 +78,7 @@ def check(workdir: storage.Path, config: ConfigDict) -> bool:
       ConfigError: The folder holds a different run, or cannot be read.
     """
     path = workdir / "config.json"
-    with _as_unusable(workdir):
+    with as_unusable(workdir):
         if retried(f"reading {path}", path.exists):
             _check_same_run(workdir, config)
             return True
@@ -108,7 +114,8 @@ def saved_elsewhere(workdir: storage.Path) -> str:
 
 
 @contextlib.contextmanager
-def _as_unusable(workdir: storage.Path) -> Iterator[None]:
+def as_unusable(workdir: storage.Path) -> Iterator[None]:
+    """Turns a failure to read or write a workdir into a `ConfigError`."""
     try:
         with storage.as_os_error():
             yield

@@ -110,18 +110,18 @@ def test_a_finished_run_does_not_pass_for_one_with_other_settings(
     changes, is_refused, tmp_path, capsys
 ):
     config = jaxdec.default_config()
-    workdir.create_or_resume(tmp_path, config)
+    workdir.create(tmp_path, config)
     workdir.write_json(tmp_path / "summary.json", {"steps": 1})
-    workdir.create_or_resume(tmp_path, config)
+    workdir.finished_summary(tmp_path, config)
     assert not capsys.readouterr().err
     names = sorted(changes.keys() - {"elastic"})
     expected = "; ".join(f"{name}: {config[name]} vs. {changes[name]}" for name in names)
     config.update(changes)
     if is_refused:
         with pytest.raises(ConfigError, match=f"holds another run, with {expected}"):
-            workdir.create_or_resume(tmp_path, config)
+            workdir.finished_summary(tmp_path, config)
     else:
-        assert workdir.create_or_resume(tmp_path, config) == {"steps": 1}
+        assert workdir.finished_summary(tmp_path, config) == {"steps": 1}
         assert f"holds a finished run with {expected}" in capsys.readouterr().err
 
 

@@ -322,7 +322,7 @@ def test_the_recipe_measures_and_resumes_workdirs_without_the_field(tmp_path):
     config = gpt2_small.get_config("workstations")
     assert config.node_microbatches == "measured"
     config.data.update(name="digits", folder=None)  # The recipe's files are not here.
-    workdir.create_or_resume(tmp_path, config)
+    workdir.create(tmp_path, config)
     saved = json.loads((tmp_path / "config.json").read_text())
     del saved["node_microbatches"]
     (tmp_path / "config.json").write_text(json.dumps(saved))

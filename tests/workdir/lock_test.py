@@ -10,7 +10,7 @@ import pytest
 import jaxdec
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError
-from jaxdec.workdir import lease, lock, stored
+from jaxdec.workdir import lease, lock, stored, workdir
 from tests.programs import placements
 
 
@@ -79,6 +79,15 @@ def test_a_job_that_was_paused_writes_only_if_it_still_has_its_lease(tmp_path, c
             storage.write_whole(tmp_path / "a", "second")
     assert (tmp_path / "a").read_text() == "first"
     assert (tmp_path / lease.FILE).read_text().startswith("the other job")
+
+
+def test_of_two_runs_that_start_together_the_first_keeps_its_config(tmp_path, clock):
+    other = jaxdec.default_config()
+    _take(tmp_path)
+    clock.meanwhile = lambda: workdir.has_begun(tmp_path) or workdir.create(tmp_path, other)
+    with pytest.raises(ConfigError, match="holds another run"):
+        jaxdec.fit(**placements.arguments(workdir=tmp_path))
+    assert workdir.check(tmp_path, other)
 
 
 @pytest.mark.slow

@@ -114,7 +114,7 @@ def test_names_are_shown_as_they_are_typed(tmp_path, capsys):
 def test_a_host_that_has_sent_its_checkpoints_away_does_not_start_anew(tmp_path):
     (tmp_path / "first_host.txt").write_text("big\n")
     with pytest.raises(ConfigError, match="has sent some to big; copy the folder from there"):
-        workdir.create_or_resume(tmp_path, jaxdec.default_config())
+        workdir.finished_summary(tmp_path, jaxdec.default_config())
     assert workdir.saved_elsewhere(tmp_path).endswith("first_host.txt on all hosts")
 
 
@@ -122,4 +122,4 @@ def test_a_backup_that_was_moved_into_the_workdir_is_named(tmp_path):
     (tmp_path / "first_host.txt").write_text("big\n")
     (tmp_path / "backup/checkpoints/10").mkdir(parents=True)
     with pytest.raises(ConfigError, match=r"/backup on \S+ does; move that folder's contents up"):
-        workdir.create_or_resume(tmp_path, jaxdec.default_config())
+        workdir.finished_summary(tmp_path, jaxdec.default_config())

@@ -11,7 +11,7 @@ from jaxdec.engines.mpi.checkpoints import NodeCheckpoints, find_latest
 from jaxdec.engines.mpi.disks import Disks
 from jaxdec.engines.mpi.recovery import Snapshots
 from jaxdec.engines.mpi.result import from_memory, from_workdir
-from jaxdec.errors import CheckpointError, ConfigError
+from jaxdec.errors import CheckpointError
 from jaxdec.loop.results.collect import collect_result
 from jaxdec.loop.results.result import Result
 from jaxdec.loop.resuming import frozen, restore
@@ -97,11 +97,6 @@ class MpiStore(Store):
         is_shared = all(len(readers) == len(self._world.members) for _, readers in saved.locations)
         is_mean = is_shared and saved.nodes != settings.nodes and settings.restore_rule == "mean"
         return stored.StoredState(folder, saved.step) if is_mean else saved
-
-    def _create(self, folder: storage.Path) -> dict[str, Any] | None:
-        # A refused run must not write its config to an empty disk.
-        self.on_each_disk(lambda: workdir.check(folder, self.run.config), ConfigError)
-        return super()._create(folder)
 
     def _check_task(self, folder: storage.Path, *, finished: bool) -> None:
         if finished or not self._is_recovering:

@@ -18,7 +18,7 @@ from jaxdec.peers import options
 from jaxdec.peers.peer import Peer
 from jaxdec.run import precision
 from jaxdec.run.run import Run
-from jaxdec.workdir import array_names, workdir
+from jaxdec.workdir import array_names
 from jaxdec.workdir.checkpoint import Checkpoints
 from jaxdec.workdir.stored import Saved
 
@@ -46,10 +46,10 @@ class PeerStore(Store):
                 self._check_terms()
             yield is_finished
 
-    def _create(self, folder: storage.Path) -> dict[str, Any] | None:
-        workdir.check(folder, self.run.config)
+    def _finished_summary(self, folder: storage.Path) -> dict[str, Any] | None:
+        summary = super()._finished_summary(folder)
         self._check_terms()
-        return super()._create(folder)
+        return summary
 
     def _prepare(self, folder: storage.Path) -> None:
         super()._prepare(folder)
