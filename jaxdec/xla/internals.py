@@ -54,7 +54,7 @@ def jit_cache_size(jitted: Any) -> int:
 
 
 def program_key(lowered: jax.stages.Lowered) -> str:
-    """Returns text that is equal for two lowered functions only if they compute the same.
+    """Returns a digest that is equal for two lowered functions only if they compute the same.
 
     The lowered code alone is not enough. From JAX 0.12 on, large constants are hidden arguments.
     If they cannot be read, this warns, and every result is unique.
@@ -72,7 +72,7 @@ def program_key(lowered: jax.stages.Lowered) -> str:
         parts = [each.data for each in x.addressable_shards] if isinstance(x, jax.Array) else [x]
         return "".join(hashlib.sha256(np.asarray(part).tobytes()).hexdigest() for part in parts)
 
-    return lowered.as_text() + "".join(map(digest, constants))
+    return hashlib.sha256(lowered.as_text().encode()).hexdigest() + "".join(map(digest, constants))
 
 
 def trace_settings() -> Hashable:

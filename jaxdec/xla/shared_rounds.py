@@ -30,7 +30,7 @@ class Round:
       tables: The distinct constants that have one entry per node.
       order: The indices of the function's flat arguments and results, in the order of `run_round`.
       donated: The positions of the arguments of `run_round` that may be donated.
-      may_share: Whether it has tables, and no callback, whose effect lowered code does not show.
+      may_share: Whether it has tables, and no callback or mutable array, which its code would hide.
     """
 
     def __init__(self, traced: jax.stages.Traced, nodes: int):
@@ -43,7 +43,7 @@ class Round:
         }
         distinct = {content: closed.consts[i] for i, content in contents.items()}
         self.tables = list(distinct.values())
-        self.may_share = bool(distinct) and not calls_python(closed.eqns)
+        self.may_share = bool(distinct) and not (closed.effects or calls_python(closed.eqns))
         self._table_of = {i: list(distinct).index(content) for i, content in contents.items()}
         is_donated = [each.donated for each in jax.tree.leaves(traced.args_info)]
         self.order = _order(closed, is_donated)
