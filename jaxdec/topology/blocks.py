@@ -69,6 +69,7 @@ def is_row_stochastic_only(topology: Topology) -> bool:
     return not topology.column_stochastic and column_error(topology) > GIVEN_TOLERANCE
 
 
+@functools.lru_cache(maxsize=16)  # Each check of a graph asks several times.
 def width(topology: Topology) -> int:
     """Returns the smallest positive cyclic shift of node indices that changes no mixing matrix.
 
