@@ -274,7 +274,7 @@ import os, pathlib, sys
 from jaxdec.data.vision import imagenet
 
 def kill(event, arguments):
-    is_writing = event == "open" and any(pathlib.Path(sys.argv[1]).glob("*/incomplete.*"))
+    is_writing = event == "open" and any(pathlib.Path(sys.argv[1]).rglob("incomplete.*"))
     if is_writing and str(arguments[0]).endswith(sys.argv[3]):
         os.kill(os.getpid(), 9)
 
