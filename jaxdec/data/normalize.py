@@ -87,6 +87,8 @@ class Normalizer:
         self, tree: Any, name: str, holds_columns: Callable[[list[Any]], bool], *, keep_none: bool
     ) -> PyTree:
         def convert(x: Any, path: str) -> PyTree:
+            if isinstance(x, np.ndarray | np.generic) and x.dtype.kind in "biuf":
+                return np.asarray(x)  # The usual case needs none of the checks below.
             if is_table(x):
                 given = {key: x[key] for key in x.keys()}  # noqa: SIM118
                 found = {key: convert(value, f"{path}[{key!r}]") for key, value in given.items()}

@@ -74,7 +74,9 @@ class TrainStep:
             return jitted(state, batch, self.placed_frozen, phase=phase)
         # Reading the step from the device would wait for the previous one to finish.
         step = self._counter[1] if state.step is self._counter[0] else int(state.step)
-        given = self._placement.replicate(self._given.at(step))
+        given = self._given.at(step)
+        if self._placement.mesh is not None:  # For one device, the call itself copies faster.
+            given = self._placement.replicate(given)
         state, metrics = jitted(state, batch, self.placed_frozen, given, phase=phase)
         self._counter = state.step, step + 1
         return state, metrics
