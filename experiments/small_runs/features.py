@@ -1,6 +1,6 @@
 """Times each feature on a small and a large problem, beside a plain JAX loop.
 
-Run: python -m experiments.small_runs.features   (about six minutes; it needs the extra `async`)
+Run: python -m experiments.small_runs.features   (about five minutes; it needs the extra `async`)
 """
 
 import functools
