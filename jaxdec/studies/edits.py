@@ -47,6 +47,7 @@ class Notes:
         found: Files = {
             _absolute(path): {"digest": _digest(source), "is_hidden": True}
             for _, path, source in own_modules.loaded()
+            if _absolute(path) not in self._files
         }
         for name, (path, source) in self._code.found.items():
             found[_absolute(path)] = {"digest": _digest(source), "module": name}
@@ -96,7 +97,7 @@ def _read(path: str) -> str | None:
         return None
 
 
-@functools.lru_cache(256)
+@functools.cache
 def _digest(source: str | None) -> str | None:
     """Returns a hash of a file's code, or None if it is not valid Python."""
     try:

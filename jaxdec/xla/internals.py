@@ -57,7 +57,8 @@ def program_key(lowered: jax.stages.Lowered) -> str:
     """Returns a digest that is equal for two lowered functions only if they compute the same.
 
     The lowered code alone is not enough. From JAX 0.12 on, large constants are hidden arguments.
-    If they cannot be read, this warns, and every result is unique.
+    If they cannot be read, this warns, and every result is unique. To share an executable, lower
+    with `keep_unused`, or the code does not show which of the arguments it takes.
     """
     try:
         constants = lowered._lowering.const_args

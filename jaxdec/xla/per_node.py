@@ -323,7 +323,7 @@ class _Programs:
             return function(*[node] * self._halves.indices, *_node_slices(node, leaves, axes))
 
         taken = [*itertools.compress(self._shapes, self._halves.takes)]
-        return self._compiled(jax.jit(alone).lower(NUMBER, taken), options)
+        return self._compiled(jax.jit(alone, keep_unused=True).lower(NUMBER, taken), options)
 
     @functools.cached_property
     def _stack(self) -> jax.stages.Compiled:
@@ -368,11 +368,12 @@ class _Programs:
         """The executable for the code of `_joint`."""
         joint = self._joint
         shapes = joint.arguments(joint.tables, [*self.values, *self._shapes])
-        lowered = jax.jit(joint.run_round, donate_argnums=joint.donated).lower(*shapes)
+        jitted = functools.partial(jax.jit, joint.run_round, keep_unused=True)
+        lowered = jitted(donate_argnums=joint.donated).lower(*shapes)
         if not self._is_cpu:
             compiled = self._compiled(lowered, self._options)
             if donation.merged_results(compiled):
-                return self._compiled(jax.jit(joint.run_round).lower(*shapes), self._options)
+                return self._compiled(jitted().lower(*shapes), self._options)
             return compiled
         names = {each.primitive.name for each in walk(self._halves.together.jaxpr.eqns)}
         has_control_flow = not names.isdisjoint({"cond", "scan", "while"})

@@ -166,7 +166,8 @@ class Rounds:
         if not round_.may_share:
             return None
         tables = jax.device_put(round_.tables)
-        program = donation.Jit(round_.run_round, round_.donated, compiler_options=self._options)
+        options = {"compiler_options": self._options, "keep_unused": True}
+        program = donation.Jit(round_.run_round, round_.donated, (), **options)
         code = internals.program_key(program.lower(*round_.arguments(tables, leaves)))
         return _Shared(round_, tables, self._by_code.setdefault(code, program))
 
@@ -181,7 +182,8 @@ class Rounds:
             round_ = self._round(args, {"phase": phase})
             key: Hashable = phase
             if self._shares and round_.may_share:
-                lowered = jax.jit(round_.run_round).lower(*round_.arguments(round_.tables, leaves))
+                program = jax.jit(round_.run_round, keep_unused=True)
+                lowered = program.lower(*round_.arguments(round_.tables, leaves))
                 key = internals.program_key(lowered), round_.order
             groups[key].append(round_)
             branch_and_row.append((list(groups).index(key), len(groups[key]) - 1))

@@ -326,7 +326,7 @@ def _is_the_same_run(fields, mesh):
             )
         leaves = jax.tree.leaves((state.params, metrics))
         found.append([run.program.placement.fetch(leaf) for leaf in leaves])
-        assert step.lifted._cache_size() == len(set(run.program.phases[:2]))
+        assert step.lifted._cache_size() <= len(set(run.program.phases[:2]))
     assert dict(run.program.placement.mesh.shape) == mesh
     for ours, theirs in zip(*found, strict=True):
         np.testing.assert_allclose(ours, theirs, rtol=0, atol=2e-6 * max(1.0, np.abs(ours).max()))

@@ -9,7 +9,7 @@ import pytest
 from jax import lax
 
 import jaxdec
-from jaxdec.xla import cpu_rewrites
+from jaxdec.xla import cpu_rewrites, internals
 
 pytestmark = pytest.mark.oldest
 
@@ -63,7 +63,11 @@ def test_separate_nodes_compute_the_values_of_plain_jax(name, monkeypatch):
         y, backward = jax.vjp(layer, x, w)
         return y, *backward(jnp.cos(y))
 
+    lowered = []
+    monkeypatch.setattr(
+        internals, "program_key", lambda x: lowered.append(x.as_text()) or len(lowered)
+    )
     simulated = jaxdec.nodes.simulate(f, donate_argnums=(), vmapped=False)
     for found, expected in zip(simulated(x, w), jax.jit(f)(x[1], w[1]), strict=True):
         np.testing.assert_allclose(found[1], expected, rtol=1e-5, atol=2e-5)
-    assert {rule for rule in RULES if rule in "".join(simulated._known)} == rules
+    assert {rule for rule in RULES if rule in "".join(lowered)} == rules

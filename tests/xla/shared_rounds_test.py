@@ -85,6 +85,22 @@ def test_rounds_with_different_callbacks_share_nothing(vmapped):
         np.testing.assert_allclose(step(START, phase=t), expected, atol=1e-6)
 
 
+@pytest.mark.parametrize("vmapped", [True, False])
+def test_rounds_that_discard_different_arguments_are_told_apart(vmapped):
+    gossip = jaxdec.Gossip(GRAPH)
+
+    def step(x, y, phase):
+        chosen = (jnp.sin(x), jnp.sin(y))[phase % 2]
+        return chosen + gossip((x + 1, y + 1)[phase % 2], phase)
+
+    step = nodes.simulate(step, donate_argnums=(), vmapped=vmapped)
+    for t, shapes in enumerate([(5, 5), (5, 5), (5, 2)]):
+        x, y = START[:, : shapes[0]], -START[:, : shapes[1]]
+        used = (x, y)[t % 2]
+        expected = np.sin(used) + GRAPH.matrix(t) @ used - used
+        np.testing.assert_allclose(step(x, y, phase=t), expected, atol=1e-6)
+
+
 def test_other_settings_of_jax_trace_a_round_again():
     gossip = jaxdec.Gossip(GRAPH)
     step = nodes.simulate(lambda x, phase: gossip(x, phase) + x[None], 0, donate_argnums=())
