@@ -1,8 +1,15 @@
 """The seed from which random tests draw their examples."""
 
 import os
+from unittest import mock
+
+from hypothesis.internal.conjecture import providers
 
 VARIABLE = "JAXDEC_SEED"
+
+# Hypothesis also draws the literals of the project's modules that have been imported so far. The
+# examples of a seed would then depend on which tests have run before.
+mock.patch.object(providers, "_get_local_constants", lambda: providers._local_constants).start()
 
 
 def first_seed():
