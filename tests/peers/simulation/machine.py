@@ -7,7 +7,9 @@ import dataclasses
 import hashlib
 import pathlib
 import random
+import types
 from concurrent.futures import Future
+from unittest import mock
 
 import numpy as np
 
@@ -27,6 +29,7 @@ from tests.peers.simulation.clock import Thread
 from tests.peers.simulation.memory_hub import Link
 
 WIDTH = 2500  # Values per fragment. A message then has two pieces.
+IDENTITY = types.SimpleNamespace(certificate="A" * 396)  # As long as most real ones.
 
 
 class Killed(BaseException):
@@ -49,7 +52,9 @@ class SimulatedPeer(Peer):
         self._task = asyncio.create_task(self._serve())
 
     async def _serve(self):
-        member = Member(self.options, self._machine.link, self._folder, self._emit, self.random)
+        # The length of a real certificate is random, and would change how long a lease travels.
+        with mock.patch("jaxdec.peers.certificates.Identity", lambda: IDENTITY):
+            member = Member(self.options, self._machine.link, self._folder, self._emit, self.random)
         try:
             await sidecar.serve(member, self._queue.get, self._emit, None)
         except Exception as error:
