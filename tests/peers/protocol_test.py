@@ -7,6 +7,7 @@ import os
 import pathlib
 import socket
 import subprocess
+import threading
 
 import numpy as np
 import pytest
@@ -33,13 +34,23 @@ def batches(*toys):
 
 @pytest.mark.in_ci
 def test_peers_share_the_data_and_end_with_one_model(hub):
+    together = threading.Barrier(3, timeout=runs.HANGS)
+
+    class InStep(Toy):
+        """Enters each round with the others, who could otherwise finish during a short stall."""
+
+        def journal(self, event, **fields):
+            super().journal(event, **fields)
+            if event == "round":
+                together.wait()
+
     options = hub.options(min_peers=3)
     websocket = invitation.read(options.hub, "")
     websocket = dataclasses.replace(websocket, urls=("tls://127.0.0.1:1", websocket.urls[1]))
     toys = [
-        Toy(options, 0.0),
-        Toy(dataclasses.replace(options, listen="127.0.0.1:0"), 3.0),
-        Toy(dataclasses.replace(options, hub=websocket.line()), 6.0),
+        InStep(options, 0.0),
+        InStep(dataclasses.replace(options, listen="127.0.0.1:0"), 3.0),
+        InStep(dataclasses.replace(options, hub=websocket.line()), 6.0),
     ]
     (step, (first,)), *others = [toy.finish() for toy in toys]
     assert step == 100
