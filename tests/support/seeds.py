@@ -9,7 +9,7 @@ VARIABLE = "JAXDEC_SEED"
 
 # Hypothesis also draws the literals of the project's modules that have been imported so far. The
 # examples of a seed would then depend on which tests have run before.
-mock.patch.object(providers, "_get_local_constants", lambda: providers._local_constants).start()
+mock.patch.object(providers, "_get_local_constants", return_value=providers.Constants()).start()
 
 
 def first_seed():

@@ -53,7 +53,7 @@ class SimulatedPeer(Peer):
 
     async def _serve(self):
         # The length of a real certificate is random, and would change how long a lease travels.
-        with mock.patch("jaxdec.peers.certificates.Identity", lambda: IDENTITY):
+        with mock.patch("jaxdec.peers.certificates.Identity", return_value=IDENTITY):
             member = Member(self.options, self._machine.link, self._folder, self._emit, self.random)
         try:
             await sidecar.serve(member, self._queue.get, self._emit, None)
