@@ -36,7 +36,7 @@ if ON_GPUS:
 import jax
 import pytest
 
-from tests.support import gpus, marks, runs, seeds
+from tests.support import gpus, marks, pacing, runs, seeds
 
 # XLA's older emitters compile twice as fast. Newer versions abort on this flag, so try it first.
 EMITTERS, FLAGS = "--xla_cpu_use_fusion_emitters=false", os.environ.get("XLA_FLAGS", "")
@@ -151,6 +151,19 @@ def unhurried():
 def single_steps(monkeypatch):
     """Makes each call take one step, so that a test can act between any two."""
     monkeypatch.setattr("jaxdec.loop.step_loop.CALL_SECONDS", 0)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def paced():
+    """Keeps the machine's load from deciding which asynchronous worker takes the steps."""
+    with mock.patch("jaxdec.engines.asynchronous.trainer.runner", pacing):
+        yield
+
+
+@pytest.fixture
+def unpaced(monkeypatch):
+    """Lets asynchronous workers run ahead, so that a test can hold one of them back."""
+    monkeypatch.setattr("jaxdec.engines.asynchronous.trainer.runner", pacing.runner)
 
 
 @pytest.fixture(autouse=True)

@@ -100,6 +100,19 @@ def test_a_replay_names_the_first_difference(tmp_path, capsys):
 
 
 @pytest.mark.slow
+def test_an_evaluation_has_the_step_of_the_models_that_it_scores(unpaced):
+    """Each gradient adds 1 to the sum of the models, so their mean is the number of steps."""
+    data = np.ones((4, 1), "f")
+    fields = dict(train=data, test=data, batch_size=2, nodes=2, steps=10**6, eval_every=10)
+    fields |= dict(optimizer=optax.sgd(1.0), engine="async", verbose=False)
+    fields["callbacks"] = [lambda progress: len(progress.history["eval/loss"]) == 4]
+    result = jaxdec.fit(np.zeros((), "f"), lambda w, x: -w * x.mean(), **fields)
+    losses = result.history["eval/loss"]
+    assert len(losses) == 4
+    assert [int(0.25 - loss) for loss in losses.values()] == list(losses)
+
+
+@pytest.mark.slow
 def test_sigterm_saves_and_the_same_call_continues(tmp_path, capsys, monkeypatch):
     evaluation = RunLog.evaluation
 
@@ -229,14 +242,17 @@ def test_cuts_keep_the_sum_while_workers_exchange():
     rng = np.random.default_rng(0)
     replicas = make_replicas(6, optax.sgd(0.0))
     group = Group(graph.pairs(jaxdec.topology.complete_bipartite(6)))
-    cuts = Cuts(group)
+    cuts, tickets = Cuts(group), Tickets(10**9)
     before, found = summed(replicas), []
     delays = [itertools.cycle(rng.exponential(1e-3, 100).tolist()) for _ in replicas]
 
     def watch():
         if (parts := cuts.take()) is not None:
             found.append(list(parts.values()))
-        cuts.ask()
+        if not cuts.is_open:
+            cuts.ask()
+        if len(found) == 20:
+            tickets.close()
 
     workers = make_workers(
         replicas,
@@ -246,8 +262,7 @@ def test_cuts_keep_the_sum_while_workers_exchange():
     )
     for worker in workers:
         worker.endpoint = _Slow(worker.endpoint, rng.exponential(2e-3, 100).tolist())
-    runner.run(workers, Tickets(3000), watch)
-    assert len(found) > 10
+    runner.run(workers, tickets, watch)
     amid, events = 0, [Events() for _ in replicas]
     for parts in found:
         trees = [part.model.params for part in parts]
@@ -287,7 +302,7 @@ class _Slow:
 
 @pytest.mark.slow
 def test_a_slow_worker_takes_fewer_gradients_and_batch_statistics_stay_with_workers(
-    tmp_path, capsys, monkeypatch
+    tmp_path, capsys, monkeypatch, unpaced
 ):
     monkeypatch.setitem(models.NAMES, "small_norm", runs.SmallNorm)
     tickets = Tickets(STEPS * WORKERS)

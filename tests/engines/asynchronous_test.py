@@ -20,7 +20,7 @@ from jaxdec.engines.asynchronous.worker import Tickets
 from jaxdec.errors import NotFiniteError, PeerLostError
 from jaxdec.tools import replay
 from jaxdec.topology import pairs as graph
-from tests.support import runs
+from tests.support import pacing, runs
 from tests.support.asynchronous_workers import (
     WIDTH,
     batch_of,
@@ -79,7 +79,7 @@ def test_the_living_stay_connected_and_bipartite(name):
 
 
 def _run(workers, total):
-    runner.run(workers, Tickets(total))
+    pacing.run(workers, Tickets(total))
 
 
 def _replay(replicas, events):
@@ -229,7 +229,8 @@ def test_a_slow_worker_takes_fewer_gradients_and_delays_nobody(slow):
             wait_until(lambda: len(taken) == 299)
         assert began.wait(runs.HANGS)
 
-    _run(make_workers(make_replicas(4, optax.sgd(0.1)), jaxdec.topology.ring(4), hold, taken), 300)
+    workers = make_workers(make_replicas(4, optax.sgd(0.1)), jaxdec.topology.ring(4), hold, taken)
+    runner.run(workers, Tickets(300))
     assert [each.worker == slow for each in taken] == [False] * 299 + [True]
     assert taken[-1].staleness == 299
 

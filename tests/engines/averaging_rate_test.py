@@ -50,7 +50,7 @@ def test_other_runs_stay_quiet(fields):
 
 
 @pytest.mark.slow
-def test_threads_warn_too(monkeypatch):
+def test_threads_warn_too(monkeypatch, unpaced):
     def waiting(worker, peer, ask=Worker._exchange_with):
         worker.computed.wait()
         return ask(worker, peer)

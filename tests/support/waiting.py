@@ -19,8 +19,8 @@ class Clock:
         self.now += seconds
 
 
-def wait_until(condition):
+def wait_until(condition, poll=0.01):
     deadline = time.monotonic() + runs.HANGS
     while not condition() and time.monotonic() < deadline:
-        time.sleep(0.01)
+        time.sleep(poll)
     assert condition()

@@ -8,6 +8,7 @@ import jax
 import pytest
 
 from jaxdec.engines.asynchronous import trace
+from jaxdec.engines.asynchronous.worker import LAST_CUT
 from jaxdec.tools import replay
 from jaxdec.trainer.trainer import train_and_evaluate
 from tests.support.asynchronous_configs import SGD, asynchronous_config
@@ -81,3 +82,9 @@ def test_differing_checksums_fail_without_a_checkpoint(replayed, tmp_path):
     shutil.rmtree(tmp_path / "run" / "checkpoints")
     code, printed = replayed(GPU, GPU, 1e-6)
     assert (code, "has no checkpoint" in printed) == (1, True)
+
+
+def test_a_resumed_run_continues_from_the_checkpoint_if_it_failed_in_the_same_step():
+    saved, failed = trace.Mark(8, 1, ["saved"]), trace.Mark(8, LAST_CUT, ["one gradient later"])
+    leg = trace.Trace({}, 0, [0], [], [saved, failed], [])
+    assert replay.marks_of(leg, until=8) == [saved]

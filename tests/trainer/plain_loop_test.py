@@ -226,7 +226,7 @@ def test_asynchronous_workers_exchange_models_with_infinite_entries():
         masked(), masked_loss, optax.sgd(0.02), steps=90, engine="async", wire_dtype="int8"
     )
     assert result.summary["exchanges"] > 0
-    jax.tree.map(functools.partial(close, atol=0.2), result.model, masked_loop(steps=18))
+    jax.tree.map(functools.partial(close, atol=0.05), result.model, masked_loop(steps=18))
 
 
 @pytest.mark.slow

@@ -328,7 +328,7 @@ class _Process:
             match message:
                 case ["gradient", fields]:
                     record = GradientRecord(*fields)
-                    self._reporter.records.put(record._replace(tally=Tally(*record.tally)))
+                    self._reporter.records.append(record._replace(tally=Tally(*record.tally)))
                 case ["warning", text]:
                     self._warnings.put(text)
                 case ["stop"]:

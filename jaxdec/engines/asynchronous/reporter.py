@@ -3,8 +3,8 @@
 It also writes a log of all model updates, from which the run can be replayed.
 """
 
+import collections
 import functools
-import queue
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -41,7 +41,7 @@ class AsyncReporter(Reporter):
       cuts: Collects a copy of every worker's model for evaluations and checkpoints.
 
     Attributes:
-      records: The queue into which workers put the metrics of each gradient that they apply.
+      records: The queue to which workers append the metrics of each gradient that they apply.
       progress: The counts of gradients and exchanges so far.
       stopped_at: The step at which a callback has ended the run, or None.
     """
@@ -49,7 +49,7 @@ class AsyncReporter(Reporter):
     def __init__(self, session: RunContext, group: Group, cuts: Cuts):
         super().__init__(session)
         self._settings, self._n, self._group = self._run.settings, self._run.settings.nodes, group
-        self.records: queue.SimpleQueue[GradientRecord] = queue.SimpleQueue()
+        self.records: collections.deque[GradientRecord] = collections.deque()
         self.cuts, self._start, self._cut_at = cuts, self.step, self.step
         self.progress = Progress(self._n, self.step, session.window)
         self.progress.rotates = shared_data.rotates(self._run.data, session.window)
@@ -76,17 +76,30 @@ class AsyncReporter(Reporter):
 
     def watch(self) -> None:
         """Logs, evaluates and saves whatever is due. Call it periodically during training."""
-        if self.needs_snapshot():
+        # A snapshot gets the step that has been counted, so the count must not pass its models.
+        if not self.cuts.is_open and self.needs_snapshot():
             self.cuts.ask()
         if (parts := self.cuts.take()) is not None:
+            self._count_until(parts)
             self.report(parts)
+
+    def _count_until(self, parts: Mapping[int, Cut]) -> None:
+        """Counts the reported gradients that the models in `parts` include, and keeps the rest."""
+        later = []
+        for _ in range(len(self.records)):
+            record = self.records.popleft()
+            if self.progress.gradients[record.worker] < parts[record.worker].gradients:
+                self._count(record)
+            else:
+                later.append(record)
+        self.records.extendleft(reversed(later))
 
     def needs_snapshot(self) -> bool:
         """Logs newly reported metrics, and returns whether the workers' models are needed."""
         if self.stopped_at is not None:
             return False
-        while not self.records.empty():
-            self._count(self.records.get())
+        while self.records:
+            self._count(self.records.popleft())
         _, evaluates, saves = due(self._settings, self.step, self._cut_at)
         return self.step < self._settings.steps and (
             evaluates or saves or self._is_overdue(self.step) or self.failures.needs_state
@@ -126,8 +139,8 @@ class AsyncReporter(Reporter):
             self._watches_shares = not shared_data.warn_if_unequal(shares)
 
     def _report_final(self, parts: Mapping[int, Cut], step: int) -> None:
-        while not self.records.empty():
-            self._count(self.records.get())
+        while self.records:
+            self._count(self.records.popleft())
         ends = step == self._settings.steps
         if not ends and step == self.saved:
             raise TrainingInterruptedError(step)

@@ -62,7 +62,7 @@ def train(session: RunContext) -> dict[str, Any]:
     endpoints = thread_endpoint.connect(settings.nodes, every, deadline)
     for replica in replicas[: len(every)]:
         build.compile_ahead(session, replica, gradient_fn)
-    record, warn = reporter.records.put, session.log.note
+    record, warn = reporter.records.append, session.log.note
     workers = [
         build.make_worker(
             session, i, group, cuts, replicas[i], endpoints[i], gradient_fn, record, warn

@@ -156,17 +156,16 @@ class Cuts:
         self._group = group
         self._lock = threading.Lock()
         self._parts: dict[int, Cut] = {}
-        self._is_open = False
+        self.is_open = False  # Whether a snapshot was requested, and has not been taken yet.
         self.newest = 0  # The number of the latest snapshot that was requested.
 
     def ask(self) -> None:
         """Asks every worker for a copy of its model, for a checkpoint or an evaluation.
 
-        It does nothing if an earlier request is still being served.
+        The copies of an earlier request must have been taken.
         """
-        with self._lock:
-            self.newest += not self._is_open
-            self._is_open = True
+        self.is_open = True
+        self.newest += 1
 
     def give(self, worker: int, part: Cut) -> None:
         """Stores `part`, the copy of a worker's model for the pending checkpoint or evaluation."""
@@ -179,10 +178,10 @@ class Cuts:
         Returns None until every surviving worker has supplied its copy.
         """
         with self._lock:
-            if not self._is_open or not set(self._parts) >= set(self._group.living):
+            if not self.is_open or not set(self._parts) >= set(self._group.living):
                 return None
             parts = {worker: self._parts[worker] for worker in self._group.living}
-            self._parts, self._is_open = {}, False
+            self._parts, self.is_open = {}, False
             return parts
 
     def rest(self) -> dict[int, Cut]:
