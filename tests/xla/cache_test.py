@@ -4,7 +4,6 @@ import functools
 import os
 import pathlib
 import re
-import socket
 import subprocess
 import sys
 from unittest import mock
@@ -15,15 +14,14 @@ import pytest
 from jaxdec.xla import cache, compiler
 from tests import ROOT
 from tests.support import gpus, runs
+from tests.support.loopback_hosts import free_port
 from tests.support.own_loops import make
 
 
 @pytest.mark.slow
 def test_two_processes_turn_their_trainers_cache_off_and_say_so_once(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = str(free.getsockname()[1])
     env = os.environ | {"JAX_NUM_CPU_DEVICES": "1", "JAX_COMPILATION_CACHE_DIR": str(tmp_path)}
-    command = sys.executable, "-m", "tests.programs.cached_trainer", port
+    command = sys.executable, "-m", "tests.programs.cached_trainer", str(free_port())
     options = dict(cwd=ROOT, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     processes = [subprocess.Popen([*command, index], **options) for index in "01"]
     try:
