@@ -345,6 +345,7 @@ def test_a_corpus_is_prepared_file_by_file(tmp_path):
     (tmp_path / "sources").mkdir()
     for number in range(40):
         (tmp_path / "sources" / f"{number}.py").write_bytes(bytes(2**18))
+    stdlib.prepare(tmp_path / "first", tmp_path / "sources")  # The first call imports modules.
     tracemalloc.start()
     stdlib.prepare(tmp_path, tmp_path / "sources")
     _, most = tracemalloc.get_traced_memory()
