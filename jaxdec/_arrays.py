@@ -21,6 +21,11 @@ def is_key(x: Any) -> bool:
     return hasattr(x, "dtype") and jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
 
 
+def shape_and_dtype(x: Any) -> tuple[Any, Any]:
+    """Returns the shape and dtype of an array, or `()` and the type of a Python value."""
+    return getattr(x, "shape", ()), getattr(x, "dtype", type(x))
+
+
 def key_mask(node: Any) -> jax.Array:
     """Returns the bits in which a node's PRNG keys differ from those of node 0."""
     return jnp.asarray(node).astype(jnp.uint32) * jnp.uint32(_SPREAD)

@@ -9,6 +9,7 @@ import jax
 import numpy as np
 from jax import lax
 
+from jaxdec._arrays import shape_and_dtype
 from jaxdec.errors import warn
 from jaxdec.xla import donation, footprint, in_place, internals
 from jaxdec.xla.compiler import Options
@@ -108,7 +109,7 @@ class Lifted:
             jax.jit(functools.partial(self._traced, phase=number)).trace(*args, **kwargs)
 
         leaves, structure = jax.tree.flatten((args, kwargs))
-        types = structure, *map(_shape_and_dtype, leaves)
+        types = structure, *map(shape_and_dtype, leaves)
         first = self._shared.setdefault(types, Programs(phase)).first(phase, trace)
         if first != phase and first not in self._verified:
             # The function may also read what no watch sees, such as a global counter.
@@ -185,10 +186,6 @@ def bind_keywords(
         return f(*args, **keywords)
 
     return bound
-
-
-def _shape_and_dtype(x: Any) -> tuple[Any, Any]:
-    return getattr(x, "shape", ()), getattr(x, "dtype", None)
 
 
 def _is_concrete(x: Any) -> bool:

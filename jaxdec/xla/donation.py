@@ -12,6 +12,7 @@ from typing import Any
 import jax
 
 from jaxdec import errors
+from jaxdec._arrays import shape_and_dtype
 from jaxdec.xla import hlo, internals
 
 _ALIASED_RESULT = re.compile(r"\{(\d+)\}: \(\d+, \{")  # An entry of `input_output_alias`.
@@ -48,7 +49,7 @@ class Jit:
         traced = {name: x for name, x in kwargs.items() if name not in self._static}
         leaves, structure = jax.tree.flatten((args, traced))
         shardings = (getattr(x, "sharding", None) for x in leaves)
-        key = structure, *map(kwargs.get, self._static), *map(_type, leaves), *shardings
+        key = structure, *map(kwargs.get, self._static), *map(shape_and_dtype, leaves), *shardings
         if (program := self._programs.get(key)) is None:
             program = self._programs[key] = self._sound(args, kwargs)
         return program(*args, **kwargs)
@@ -61,9 +62,9 @@ class Jit:
         if not (merged := merged_results(self._jit.lower(*args, **kwargs).compile())):
             return self._jit
         # Any donated array of the same type could take the place of one that is kept.
-        types, structure = set(map(_type, merged)), jax.tree.structure(args)
+        types, structure = set(map(shape_and_dtype, merged)), jax.tree.structure(args)
         donated = [
-            i in self._donates and _type(x) not in types
+            i in self._donates and shape_and_dtype(x) not in types
             for i, arg in enumerate(args)
             for x in jax.tree.leaves(arg)
         ]
@@ -109,7 +110,3 @@ def _buffer(
     if each.opcode in ("bitcast", "opt-barrier"):
         return _buffer(body, each.operands[0], path)
     return name, path
-
-
-def _type(x: Any) -> tuple[Any, Any]:
-    return getattr(x, "shape", ()), getattr(x, "dtype", type(x))

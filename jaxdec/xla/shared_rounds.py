@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from jaxdec._arrays import shape_and_dtype
 from jaxdec._typing import PyTree
 from jaxdec.xla import compiler, donation, footprint, internals
 from jaxdec.xla.jaxprs import calls_python, free_inputs
@@ -79,9 +80,10 @@ def _order(closed: Any, is_donated: Sequence[bool]) -> tuple[tuple[int, ...], tu
         closed.in_avals, np.argsort(inputs), is_donated, strict=True
     ):
         if donates:
-            free[_type(aval)].append(position)
+            free[shape_and_dtype(aval)].append(position)
     takes = [
-        free[kind].popleft() if free[kind] else np.inf for kind in map(_type, closed.out_avals)
+        free[kind].popleft() if free[kind] else np.inf
+        for kind in map(shape_and_dtype, closed.out_avals)
     ]
     return tuple(inputs), tuple(np.argsort(takes, kind="stable").tolist())
 
@@ -91,10 +93,6 @@ def _restored(values: Sequence[Any], order: Sequence[int]) -> list[Any]:
     for i, x in zip(order, values, strict=True):
         restored[i] = x
     return restored
-
-
-def _type(x: Any) -> tuple[Any, Any]:
-    return getattr(x, "shape", ()), getattr(x, "dtype", type(x))
 
 
 class _Shared(NamedTuple):
@@ -154,7 +152,7 @@ class Rounds:
             return None, None
         leaves, structure = jax.tree.flatten((args, kwargs | {"phase": None}))
         weak = (getattr(x, "weak_type", False) for x in leaves)
-        key = phase, internals.trace_settings(), structure, *map(_type, leaves), *weak
+        key = phase, internals.trace_settings(), structure, *map(shape_and_dtype, leaves), *weak
         if (shared := self._by_call.get(key, _UNKNOWN)) is _UNKNOWN:
             shared = self._by_call[key] = self._share(self._round(args, kwargs), leaves)
         return shared, leaves

@@ -84,8 +84,8 @@ def test_another_loss_is_refused_without_room_for_more_frozen_weights(tmp_path, 
 
 def test_the_memory_check_knows_jaxs_default_allocator():
     env = dict.fromkeys(MEMORY_VARIABLES)
-    # An emulated card takes its memory from the host. Outside the session's run of the emulator,
-    # the program has a card of its own, which tests in other processes cannot fill.
+    # An emulated card takes its memory from the host. Without EMU_RUN, the program has a card of
+    # its own, which tests in other processes cannot fill.
     env |= {"EMU_MEMORY_MIB": "128", "EMU_RUN": None}
     gpus.run("-m", "tests.programs.full_gpu", env=env)
 
