@@ -316,12 +316,13 @@ class World:
         """
         from mpi4py import MPI
 
-        if self.transport.lost or self._former or self._has_lost_hosts:
+        went_on_without = len(self.members) < self.size or self._former or self._has_lost_hosts
+        if went_on_without or (code and self.transport.lost):
             return
         try:
             with self.among(self.members, "exit"):
                 self.meet()
-        except (PeerLostError, PeerTimeoutError) as error:
+        except (LeftBehindError, PeerLostError, PeerTimeoutError) as error:
             if code == 0:
                 print_error(f"error: {error}")
                 exit_now(1)

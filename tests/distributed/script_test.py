@@ -108,7 +108,14 @@ def test_mpi_processes_that_are_stopped_while_python_starts_are_retried(
 
 
 def test_an_mpi_job_fails_if_a_process_is_killed_after_training(cluster, tmp_path):
-    text = "import os, jaxdec\nif jaxdec.is_first_process(): os.kill(os.getpid(), 9)"
+    text = """
+import os, jaxdec
+from jaxdec.distributed import script
+if jaxdec.is_first_process():
+    os.kill(os.getpid(), 9)
+transport = script._world().transport
+transport.wait(lambda: transport.lost)  # Even if MPI has reported the death before the exit.
+"""
     launch = "jaxdec", "launch", "--processes=2", "--engine=host"
     assert "error: worker 0 is lost" in cluster.head.run(*launch, *_script(tmp_path, text), code=1)
 
