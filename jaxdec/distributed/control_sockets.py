@@ -158,6 +158,11 @@ class Watch:
         """
         self._stopped.set()
         self._thread.join()
+        # The cause of the failure may be a death that the thread has not seen yet. The first read
+        # returns that peer's last heartbeats, and the second one the end of its connection.
+        for _ in range(2 if failure else 0):
+            for key, _ in self._selector.select(0):
+                self._listen(key.data)
         for peer in self._peers:
             peer.send({"ended": failure, "step": self._step})
         self._selector.close()

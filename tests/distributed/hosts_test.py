@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import os
+import select
 import shutil
 import signal
 import socket
@@ -19,7 +20,7 @@ import pytest
 from configs import quickstart
 from jaxdec.config.settings import resolve
 from jaxdec.config.validate import validate
-from jaxdec.distributed import control_sockets, heartbeat
+from jaxdec.distributed import control_sockets, handshake, heartbeat
 from jaxdec.distributed.control_sockets import Watch, meet
 from jaxdec.distributed.launchers import Job, find
 from jaxdec.errors import ConfigError, HostsError, TrainingInterruptedError
@@ -190,20 +191,21 @@ def test_a_process_that_raises_gives_the_others_its_reason(tmp_path):
 
 FAILS_LATER = """
 import sys, time
-from jaxdec.distributed import hosts
+from jaxdec.distributed import control_sockets, hosts
 from jaxdec.errors import ConfigError
 from jaxdec.tools import command
 
-process = int(sys.argv[2])
-with command.failures(), hosts.connect(hosts.Job(sys.argv[1], 2, process), 60, 20):
-    time.sleep(process)
+process, control_sockets.GRACE = int(sys.argv[2]), 60
+with command.failures(), hosts.connect(hosts.Job(sys.argv[1], 2, process), 60, 60):
+    while process == 1 and not hosts._watch.is_ending:
+        time.sleep(0.01)
     raise ConfigError("config.seed differs")
 """
 
 
 @pytest.mark.slow
 def test_a_process_prefers_its_own_error(tmp_path):
-    """A peer has reported the same error one second earlier."""
+    """A peer has reported the same error before."""
     (tmp_path / "fails.py").write_text(FAILS_LATER)
     address = f"127.0.0.1:{free_port()}"
     processes = [
@@ -244,32 +246,41 @@ def test_a_coordinator_on_loopback_listens_only_there(host, monkeypatch):
 @pytest.mark.parametrize(
     ("intruder", "message"),
     [
-        ((2, 1, 10, "theirs"), "belongs to another job"),
-        ((3, 1, 10, "ours"), "was started with --processes=3, but process 0 has --processes=2"),
+        ((2, 1, 60, "theirs"), "belongs to another job"),
+        ((3, 1, 60, "ours"), "was started with --processes=3, but process 0 has --processes=2"),
     ],
 )
 def test_a_process_of_another_job_neither_joins_nor_stops_the_run(intruder, message):
     address = f"127.0.0.1:{free_port()}"
     with ThreadPoolExecutor() as pool:
-        first = pool.submit(meet, address, 2, 0, 10, "ours")
+        first = pool.submit(meet, address, 2, 0, 60, "ours")
         with pytest.raises(HostsError, match=message):
             meet(address, *intruder)
-        (coordinator,), _ = meet(address, 2, 1, 10, "ours")
+        (coordinator,), _ = meet(address, 2, 1, 60, "ours")
         (peer,), _ = first.result()
     with coordinator.wire, peer.wire:
         assert peer.wire.getpeername()[1] == coordinator.wire.getsockname()[1]
 
 
-@pytest.mark.slow
-def test_a_duplicate_index_is_named_by_all():
+def _meet_as(*indices):
+    """Starts these processes of a job of three. The time is up once all of them have arrived."""
+
+    def accept(*arguments, accept=handshake.accept):
+        with contextlib.closing(accept(*arguments)) as arrivals:
+            yield from itertools.islice(arrivals, len(indices) - 1)
+
     address = f"127.0.0.1:{free_port()}"
-    outcomes = meet_all((address, 3, 0, 2), (address, 3, 1, 2), (address, 3, 1, 2))
+    with mock.patch.object(handshake, "accept", accept):
+        return meet_all(*[(address, 3, i, runs.HANGS) for i in indices])
+
+
+def test_a_duplicate_index_is_named_by_all():
+    outcomes = _meet_as(0, 1, 1)
     assert all("--process=1 is used twice" in outcome for outcome in outcomes)
 
 
 def test_a_process_that_does_not_come_is_named():
-    address = f"127.0.0.1:{free_port()}"
-    outcomes = meet_all((address, 3, 0, 1.5), (address, 3, 2, 1.5))
+    outcomes = _meet_as(0, 2)
     assert all("process 1 of 3 did not connect" in outcome for outcome in outcomes)
 
 
@@ -279,17 +290,17 @@ def test_stray_connections_neither_join_nor_delay_the_run():
     greetings = [b"GET / HTTP/1.1\n", b"[]\n", b"\xff\n", b"[" * 3000 + b"\n", b"x" * 9000]
     greetings += [unsigned, b'{"lost": "stop"}\n', b'{"proof": "\\ud800"}\n', b"{", b"", b"", b""]
     with ThreadPoolExecutor() as pool, contextlib.ExitStack() as strays:
-        first = pool.submit(meet, f"127.0.0.1:{port}", 2, 0, 10)
+        first = pool.submit(meet, f"127.0.0.1:{port}", 2, 0, 60)
         for greeting in greetings:
             strays.enter_context(_connected(port)).sendall(greeting)
-        (coordinator,), _ = meet(f"127.0.0.1:{port}", 2, 1, 10)
+        (coordinator,), _ = meet(f"127.0.0.1:{port}", 2, 1, 60)
         (peer,), _ = first.result()
     with coordinator.wire, peer.wire:
         assert peer.name.startswith(f"process 1 (pid {os.getpid()}")
 
 
 def _connected(port):
-    for _ in range(50):
+    for _ in range(20 * runs.HANGS):
         try:
             return socket.create_connection(("127.0.0.1", port))
         except OSError:
@@ -342,6 +353,21 @@ def test_all_are_told_of_a_death_that_one_sees():
         assert reasons[0] == reasons[2]
         assert "process 1 (pid" in reasons[0][0]
         assert reasons[0][0].endswith("step 7) died")
+
+
+def test_a_death_that_causes_an_error_is_named_even_if_the_watch_is_late():
+    with control_wires(2) as peers:
+        reasons = []
+        watch = Watch(peers[0], runs.HANGS, reasons.append)
+        watch._stopped.set()
+        watch._thread.join()
+        peers[1][0].send({"step": 7})
+        peers[1][0].wire.shutdown(socket.SHUT_WR)
+        closed = select.poll()
+        closed.register(peers[0][0].wire, select.POLLRDHUP)
+        assert closed.poll(1000 * runs.HANGS)
+        watch.stop("connection reset by peer")
+    assert [reason.split(", ")[-1] for reason in reasons] == ["step 7) died"]
 
 
 def _pass(clock, seconds, beating):
