@@ -42,7 +42,8 @@ def test_a_death_while_a_run_starts_ends_it(how, message, tmp_path, start):
 @pytest.mark.slow
 def test_a_slow_starter_is_named(tmp_path, start):
     two = ("--config.nodes=2", "--config.steps=10")
-    run = start(tmp_path, 2, *two, module="tests.programs.dies", environment={"HOW": "sleep"})
+    environment = {"HOW": "late", "WARNED": str(tmp_path / "warned")}
+    run = start(tmp_path / "run", 2, *two, module="tests.programs.dies", environment=environment)
     _, err = run.communicate(timeout=runs.HANGS)
     assert run.returncode == 0, err
     assert "warning: waiting for worker 1 for 2 s" in err

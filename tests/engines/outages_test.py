@@ -3,7 +3,6 @@
 import json
 import re
 import shutil
-import time
 
 import numpy as np
 import pytest
@@ -57,15 +56,13 @@ def test_only_the_majority_of_asynchronous_workers_goes_on_and_saves(cluster):
     alone, *others = cluster.hosts
     job = start(cluster, cluster.hosts, engine="async", topology="complete_bipartite")
     cut_off_twice(cluster, job, alone)
-    time.sleep(5)
-    batches = alone.path(f"{HOME}/batches").read_text()
     until(lambda: all(map(saved, others)), job)  # No checkpoint was due.
     others[0].path(f"{HOME}/finish").touch()
     job.finish(0)
     assert json.loads((workdir(others[0]) / "summary.json").read_text())["workers_lost"] == 1
     assert {tuple(x.manifest.members) for host in others for x in saved(host)} == {(1, 2)}
     assert not saved(alone)
-    assert alone.path(f"{HOME}/batches").read_text() == batches
+    assert alone.path(f"{HOME}/cut_off").stat().st_size < 10  # Each outage may begin in a step.
 
 
 @pytest.mark.weekly(reason="the test above has an outage, and disks_test.py loses a disk")

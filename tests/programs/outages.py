@@ -3,10 +3,8 @@
 See outages_test.py. The loss moves node i's weight towards i.
 """
 
-import itertools
 import json
 import os
-import pathlib
 import sys
 import time
 
@@ -14,14 +12,18 @@ import numpy as np
 import optax
 
 import jaxdec
+from jaxdec.distributed import script
 
 MODEL = {"w": np.zeros((), np.float32)}
 
 
 def batches_of(node):
-    for count in itertools.count():
+    """Adds a byte to the file "cut_off" for each batch that is drawn while a peer is missing."""
+    transport = script._world().transport
+    while True:
         time.sleep(0.03)
-        pathlib.Path("batches").write_text(f"{count:9}")
+        with open("cut_off", "a") as file:
+            file.write("x" * bool(transport.silent or transport.lost))
         yield np.full(12 // int(os.environ["OMPI_COMM_WORLD_SIZE"]), node, np.float32)
 
 

@@ -13,7 +13,7 @@ import numpy as np
 import optax
 
 import jaxdec
-from jaxdec.distributed import control_sockets
+from jaxdec.distributed import control_sockets, hosts
 from jaxdec.loop import divergence
 
 
@@ -26,6 +26,8 @@ def freeze(*_):
     """Stops process 1, as if its host were lost, and lets process 0 find a damaged state."""
     if jax.process_index() == 1:
         os.kill(os.getpid(), signal.SIGSTOP)
+    while not hosts._watch._silent:  # Process 1 may get here later.
+        time.sleep(0.1)
     raise jaxdec.errors.TrainingDivergedError("lower the learning rate")
 
 

@@ -20,7 +20,7 @@ from jaxdec import cli
 from tests import ROOT
 
 # The timeout for subprocesses, in seconds. It is long because the machine may be busy.
-HANGS = 300
+HANGS = 600
 
 SAMPLE_MODEL = ROOT / "tests" / "workdirs" / "finetune_0_3" / "model"
 TIMES = ("steps_per_second", "examples_per_second", "tokens_per_second", "mfu", "data_wait")
