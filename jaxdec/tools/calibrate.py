@@ -49,11 +49,12 @@ TRACE = flags.DEFINE_string("trace", None, "A workdir that contains a jax.profil
 
 WARM, STEPS = 4, 30
 SMALLEST, SIZES, REPEATS = 1 << 16, 5, 7
+LARGE = 1 << 22  # Smaller messages take mostly latency, so they say little about the bandwidth.
 
 
 def sizes_of(model: int) -> list[int]:
-    """Returns the message sizes to measure, spaced geometrically up to `model` bytes."""
-    found = np.geomspace(min(SMALLEST, model), model, SIZES) // 4 * 4
+    """Returns the message sizes to measure, spaced geometrically around `model` bytes."""
+    found = np.geomspace(min(SMALLEST, model), max(LARGE, model), SIZES) // 4 * 4
     return sorted({int(each) for each in found})
 
 

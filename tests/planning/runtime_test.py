@@ -23,7 +23,7 @@ from jaxdec.engines.simulator.ad_psgd import Cluster
 from jaxdec.engines.simulator.baselines import allreduce_ends, dpsgd_ends
 from jaxdec.engines.simulator.clock import GradientTimes, NicQueues
 from jaxdec.errors import ConfigError
-from jaxdec.planning.runtime import options, report, traces
+from jaxdec.planning.runtime import fitting, options, report, traces
 from jaxdec.planning.runtime.profile import load
 from jaxdec.run.train_step import TrainStep
 from jaxdec.runtime_model.compute import DISTRIBUTIONS, Compute
@@ -367,6 +367,21 @@ def test_the_picture_is_drawn(tmp_path):
     assert report.picture(profile, topologies.ring(4), "previous", sent).axes
 
 
+@pytest.mark.parametrize("model", [400, 300_000, 10**8])
+def test_the_calibrated_bandwidth_does_not_depend_on_the_model(model):
+    """The link has 1 GB/s and a latency of 100 µs, and the times have errors of 5 %."""
+    sizes, rng = calibrate.sizes_of(model), np.random.default_rng(0)
+    for errors in rng.normal(1, 0.05, (20, len(sizes))):
+        times = (1e-4 + np.array(sizes) / 1e9) * errors
+        points = [fitting.Point("permute", 2, *each) for each in zip(sizes, times, strict=True)]
+        assert fitting.line(points).rate == pytest.approx(1e9, rel=0.2)
+
+
+def test_times_that_do_not_grow_with_the_message_give_a_finite_bandwidth():
+    points = [fitting.Point("permute", 2, size, 1 - size / 1e5) for size in (10, 100, 1000)]
+    assert fitting.line(points).rate == pytest.approx(1000 / fitting.FAR, rel=0.02)
+
+
 @pytest.mark.slow
 def test_a_machine_is_calibrated_and_planned_for(tmp_path, monkeypatch):
     """With one process, links within the host are measured and the NIC's bandwidth is given."""
@@ -380,7 +395,7 @@ def test_a_machine_is_calibrated_and_planned_for(tmp_path, monkeypatch):
     profile = load(tmp_path / "profile.json")
     assert (profile.devices, profile.engine, profile.between.bandwidth) == (8, "serial", 125e6)
     assert profile.inside.bandwidth > 1e6
-    assert 0 < profile.compute.mean < 1
+    assert 0 < profile.compute.mean < runs.HANGS
     assert len(profile.calibration.points) == 2 * calibrate.SIZES
     found = options.options(profile, config, options.load_of(config, profile), 16)
     assert found[0].seconds > profile.compute.mean

@@ -58,7 +58,8 @@ class Line(NamedTuple):
 def line(points: Sequence[Point]) -> Line:
     """Fits latency and bandwidth to timed transfers of one kind, such as all-reduces.
 
-    The fit minimizes relative errors, with a loss that is robust to outliers.
+    The fit minimizes relative errors, with a loss that is robust to outliers. If larger messages
+    took no longer, the rate is the lowest one that the times do not contradict.
 
     >>> points = [Point("permute", 4, size, 0.5 + size / 100) for size in (100, 200, 400, 800)]
     >>> found = line([*points, Point("permute", 4, 600, 20.0)])
@@ -72,8 +73,9 @@ def line(points: Sequence[Point]) -> Line:
     def distances(x: np.ndarray) -> np.ndarray:
         return terms / units @ x - 1
 
+    least = [0, FAR * units[1] / terms[:, 1].max()]  # The bytes take `FAR` of some transfer's time.
     found = optimize.least_squares(
-        distances, [0.1, 0.9], bounds=(0, np.inf), loss="cauchy", f_scale=FAR
+        distances, [0.1, 0.9], bounds=(least, np.inf), loss="cauchy", f_scale=FAR
     )
     latency, each = found.x / units
     # A robust estimate: for normal residuals, 1.48 median |x| is the standard deviation.
