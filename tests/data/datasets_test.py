@@ -208,13 +208,14 @@ def test_cifar10_by_the_real_specification_without_tensorflow(cifar):
     assert "tensorflow" not in sys.modules
 
 
-def test_imagenet_by_the_real_specification_without_tensorflow(photographs, capsys):
+def test_imagenet_by_the_real_specification_without_tensorflow(photographs, tmp_path, capsys):
+    shutil.copytree(photographs, tmp_path, dirs_exist_ok=True)
     # The labels are not extracted yet.
     with pytest.raises(data.DataError, match="prepare imagenet2012"):
-        data.load("imagenet2012", photographs)
-    assert command.main(["prepare", "imagenet2012", f"--data_dir={photographs}"]) == 0
+        data.load("imagenet2012", tmp_path)
+    assert command.main(["prepare", "imagenet2012", f"--data_dir={tmp_path}"]) == 0
     assert "validation" in capsys.readouterr().out
-    found = data.load("imagenet2012", photographs)
+    found = data.load("imagenet2012", tmp_path)
     assert (found.input_shape, found.classes) == ((224, 224, 3), 1000)
     chosen = np.array([7, 2, 11])
     for rng in (None, np.random.default_rng(0)):
@@ -225,13 +226,13 @@ def test_imagenet_by_the_real_specification_without_tensorflow(photographs, caps
             red = (batch["inputs"][..., 0] * 0.229 + 0.485) * 255
             np.testing.assert_allclose(red.mean(axis=(1, 2)), batch["labels"], atol=3)
             np.testing.assert_array_equal(batch["labels"], examples.groups[chosen])
-    smaller = data.load("imagenet2012", photographs, crop=176)
+    smaller = data.load("imagenet2012", tmp_path, crop=176)
     held_out = smaller.with_validation(0.5).test
-    np.testing.assert_equal(held_out[-1:], data.load("imagenet2012", photographs).train[-1:])
+    np.testing.assert_equal(held_out[-1:], data.load("imagenet2012", tmp_path).train[-1:])
     assert smaller.train.take(chosen, np.random.default_rng(0))["inputs"].shape == (3, 176, 176, 3)
     assert smaller.test.take(chosen)["inputs"].shape == (3, 224, 224, 3)
     with pytest.raises(data.DataError, match=r"data.crop=0 must be at least 1"):
-        data.load("imagenet2012", photographs, crop=0)
+        data.load("imagenet2012", tmp_path, crop=0)
     assert "tensorflow" not in sys.modules
 
 
@@ -615,11 +616,12 @@ def test_an_id_out_of_the_vocabulary_is_found_anywhere(tmp_path, monkeypatch):
 def test_outlines_have_the_shapes_of_the_sets(cifar, photographs, idx, sources, tmp_path):
     fashion_mnist.prepare(tmp_path, idx[0])
     stdlib.prepare(tmp_path, sources)
-    imagenet.prepare(photographs, None)
+    shutil.copytree(photographs, tmp_path, dirs_exist_ok=True)
+    imagenet.prepare(tmp_path, None)
     _write_tokens(tmp_path / "owt")
     of_tokens = {"folder": "owt", "vocabulary": 500, "context": 9}
     fields = {"stdlib": {"context": 32}, "tokens": of_tokens}
-    folders = {"cifar10": cifar[0], "imagenet2012": photographs}
+    folders = {"cifar10": cifar[0]}
     images_and_texts = [
         name
         for name, known in placeholders.OUTLINES.items()
