@@ -77,10 +77,10 @@ class Store:
     @contextlib.contextmanager
     def open(self) -> Iterator[bool]:
         """Checks and locks the workdir, and yields whether its run has already finished."""
-        config, folder = self.run.config, self.folder
+        folder = self.folder
         # Once a run has its own checkpoint, the source of `restore` may have been deleted.
         if self.run.settings.restore is not None and self._newest() is None:
-            self.source = restore.locate_source(config, self.run.program.abstract_state())
+            self.source = restore.locate_source(self.run.config, self.run.program.abstract_state())
             restore.conversion_from(self.source, self.run)  # Raises before the workdir is created.
             self.run = self._with_frozen(self.source.folder)
             self._saved_config = self._config_in(self.source.folder)
@@ -101,6 +101,7 @@ class Store:
             self.records = self.agreed(read_records(folder))
             yield True
             return
+        config = self.run.config  # A peer has only now chosen its automatic local steps.
         self.on_each_disk(lambda: _make(folder), ConfigError)
         with lock.locked(folder, self.on_each_disk):
             self.on_each_disk(lambda: workdir.create(folder, config), ConfigError)

@@ -407,6 +407,7 @@ def test_an_exact_average_that_rounds_resumes_and_is_restored(wire, tmp_path, mo
 
 
 @pytest.mark.slow
+@pytest.mark.in_ci
 def test_automatic_local_steps_are_chosen_once_and_kept(hub, tmp_path, monkeypatch, capsys):
     """The second peer takes them from the hub, and the first resumes without that hub."""
     monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
