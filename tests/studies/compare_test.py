@@ -140,7 +140,7 @@ def scheduled(rate):  # This schedule cannot take a traced rate.
         (optax.sgd, dict(optimizer=optax.sgd(0.2))),
         (scheduled, dict(optimizer=scheduled(0.2))),
         ("dsgd", dict(optimizer="dsgd", algorithm={"learning_rate": 0.2})),
-        (jaxdec.algorithms.dsgd, dict(optimizer="dsgd", algorithm={"learning_rate": 0.2})),
+        (jaxdec.algorithms.dsgd, dict(optimizer=lambda x: jaxdec.algorithms.dsgd(x, 0.2))),
     ],
 )
 def test_the_rate_is_chosen_on_validation_data(optimizer, best):

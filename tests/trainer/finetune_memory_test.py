@@ -178,7 +178,7 @@ def test_fewer_nodes_come_before_shorter_rows(available, advice, fields, tmp_pat
     fields |= {"nodes": 4, "accumulate": 2, "model.dtype": "bfloat16"}
     monkeypatch.setattr(device_memory, "limit", lambda: available * 10**6)
     monkeypatch.setattr(
-        device_memory, "needed", lambda x: x.settings.nodes * x.config.data.context * 10**6
+        device_memory, "needed", lambda x: x.settings.nodes * x.settings.config.data.context * 10**6
     )
     config = configured(fields)
     config.local_steps = 2
@@ -255,9 +255,10 @@ def test_adapters_are_merged_onto_the_rounded_or_the_original_weights(options, c
 @pytest.mark.parametrize(("used", "device"), [(0, None), (700, "cpu")])
 def test_a_copy_that_does_not_fit_goes_to_the_cpu(used, device, monkeypatch):
     gpu = mock.Mock(memory_stats=lambda: {"bytes_limit": 1000, "bytes_in_use": used})
-    monkeypatch.setattr(jax, "local_devices", lambda: [gpu])
+    devices = {None: [gpu], "cpu": jax.local_devices(backend="cpu")}
+    monkeypatch.setattr(jax, "local_devices", lambda backend=None: devices[backend])
     with device_memory.room_for({"w": np.ones(100, "f")}):
-        assert jax.config.jax_default_device == device
+        assert jax.config.jax_default_device == (device and devices[device][0])
 
 
 def test_peers_that_compute_in_different_dtypes_agree(fields):

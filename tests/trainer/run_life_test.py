@@ -530,6 +530,7 @@ def _fit(life, call, at, **fields):
         rows[np.random.default_rng([0, 0, 0]).permutation(len(rows))] = np.resize(values, len(rows))
         train = grain.MapDataset.source(rows)
         fields["data"] = call.options.get("data", {}) | {"partition": "reshuffled"}
+        fields["check_workdir"] = False  # The rows change with the number of nodes.
     elif setting.shares:
         train = np.full(BATCH, values[0])
         fields |= {"node_microbatches": setting.shares, "accumulate": BATCH // setting.nodes}
