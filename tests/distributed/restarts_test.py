@@ -220,7 +220,7 @@ def test_a_hopeless_run_ends_with_its_own_error(flag, code, message, attempts, l
 
 
 @pytest.mark.weekly(reason="tests/tools/restarts_test.py has this case with a stand-in for mpirun")
-def test_a_host_with_other_data_is_left_out(lab):
+def test_a_host_with_other_data_is_left_out(lab, interruptible):
     other = PROGRAM.read_text().replace("np.arange(steps * BATCH)", "np.arange(steps)")
     for host, text in zip(lab.cluster.hosts, [PROGRAM.read_text()] * 2 + [other], strict=True):
         host.path(f"{HOME}/program.py").write_text(text)
