@@ -21,6 +21,6 @@ class Clock:
 
 def wait_until(condition, poll=0.01):
     deadline = time.monotonic() + runs.HANGS
-    while not condition() and time.monotonic() < deadline:
+    while not condition():
+        assert time.monotonic() < deadline
         time.sleep(poll)
-    assert condition()
