@@ -81,7 +81,7 @@ def test_data_workers_read_the_same_batches():
 
 
 @pytest.mark.slow
-def test_unequal_shares_of_private_data_are_reported(monkeypatch):
+def test_unequal_shares_of_private_data_are_reported(monkeypatch, unpaced):
     tickets = Tickets(200)
     monkeypatch.setattr(trainer, "Tickets", lambda total, first: tickets)
     monkeypatch.setattr(
