@@ -16,7 +16,7 @@ from configs import adpsgd_imagenet
 from jaxdec.config.validate import validate
 from jaxdec.engines.asynchronous import build, shardings, trace, trainer
 from jaxdec.engines.asynchronous.replica import Events
-from jaxdec.engines.asynchronous.worker import Tickets
+from jaxdec.engines.asynchronous.worker import Tickets, Worker
 from jaxdec.engines.mpi import result as mpi_result
 from jaxdec.run.processes import JAX_PROCESSES
 from jaxdec.trainer import arguments
@@ -84,11 +84,17 @@ def test_data_workers_read_the_same_batches():
 def test_unequal_shares_of_private_data_are_reported(monkeypatch, unpaced):
     tickets = Tickets(200)
     monkeypatch.setattr(trainer, "Tickets", lambda total, first: tickets)
-    monkeypatch.setattr(
-        build,
-        "_slow",
-        lambda factor: lambda _: factor == 1 or wait_until(lambda: tickets.applied == 199),
-    )
+    exchanges, exchange = [], Worker._exchange_with
+    monkeypatch.setattr(Worker, "_exchange_with", lambda *x: exchanges.append(exchange(*x)) or True)
+
+    def slow(factor):
+        """Holds worker 0 until the end, and the others' second gradients until an exchange."""
+        if factor > 1:
+            return lambda _: wait_until(lambda: tickets.applied == 199)
+        gradients = itertools.count()
+        return lambda _: next(gradients) and wait_until(lambda: exchanges)
+
+    monkeypatch.setattr(build, "_slow", slow)
     fields = dict(train=jaxdec.each_node(lambda node: X), asynchronous={"slow_factor": 2.0})
     with pytest.warns(UserWarning, match=r"shares of the gradients range from 0\..0% \(worker"):
         result = jaxdec.fit(MODEL, loss, **FIELDS | fields)
