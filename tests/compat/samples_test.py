@@ -16,9 +16,9 @@ from tests import ROOT
 from tests.support import runs
 
 TESTS = ROOT / "tests"
-# For each workdir, what `load_arrays` of version 0.10.0 returned: the step, the number of
-# parameters, and their sum with the weights cos(0), cos(1) and so on. That version could not read
-# brackets_0_10, whose values brackets_test.py checks.
+# For each workdir, what `load_arrays` of version 0.10.0, or of the later version that wrote it,
+# returned: the step, the number of parameters, and their sum with the weights cos(0), cos(1) and so
+# on. Version 0.10.0 could not read brackets_0_10, whose values brackets_test.py checks.
 RECORDED = json.loads((TESTS / "compat" / "parameters.json").read_text())
 
 
