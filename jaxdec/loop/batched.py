@@ -1,7 +1,6 @@
 """Trains several single-device runs that differ only in seed and learning rate, compiling once."""
 
 import copy
-import dataclasses
 import functools
 import hashlib
 import itertools
@@ -11,9 +10,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 
-from jaxdec import data, nodes
+from jaxdec import data
 from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.config.settings import Settings
@@ -21,17 +19,18 @@ from jaxdec.loop import step_loop
 from jaxdec.loop.run_context import RunContext
 from jaxdec.run import device_memory
 from jaxdec.run.evaluation.evaluate import Evaluation
+from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.run.run_data import RunData
 from jaxdec.run.run_traffic import Traffic
-from jaxdec.run.step import make_node_step
 from jaxdec.workdir.state import AXES, TrainState
 from jaxdec.xla import donation, internals
+from jaxdec.xla.per_node import Simulated
 from jaxdec.xla.shared_rounds import Rounds
 
-# Creates the runs' optimizer for a learning rate, which may be traced.
-AtRate = Callable[[Any], optax.GradientTransformationExtraArgs]
+# Returns a program's algorithm with another learning rate, which may be traced.
+WithRate = Callable[[Program, Any], Algorithm]
 
 
 def can_batch(run_data: RunData) -> bool:
@@ -51,27 +50,22 @@ def can_batch(run_data: RunData) -> bool:
     return not (run_data.streams() or settings.profile_steps or settings.wandb)
 
 
-def builtin_at_rate(program: Program) -> AtRate:
-    """Returns a function from a peak learning rate to the optimizer that the run's config names."""
-    shape = program.settings.unit_schedule
-    return lambda rate: program.algorithm(program.gossip, lambda step: rate * shape(step))
+def with_named_rate(program: Program, rate: Any) -> Algorithm:
+    """Returns the algorithm that the run's config names, with another peak learning rate."""
+    return program.algorithm.with_schedule(lambda step: rate * program.settings.unit_schedule(step))
 
 
-def named_at_rate(program: Program) -> AtRate | None:
-    """Like `builtin_at_rate`, but returns None if the algorithm cannot take a traced rate."""
+def can_trace_rate(program: Program, with_rate: WithRate) -> bool:
+    """Returns whether the run's optimizer accepts a tracer as its learning rate."""
 
     def try_update(rate: jax.Array) -> None:
-        shape = program.settings.unit_schedule
-        settings = dataclasses.replace(program.settings, schedule=lambda step: rate * shape(step))
-        dataclasses.replace(program.algorithm, settings=settings).trace(
-            program.gossip, program.model.params, 0
-        )
+        with_rate(program, rate).trace(program.gossip, program.model.params, 0)
 
     try:
         jax.eval_shape(try_update, 1.0)
-    except (TypeError, ValueError):  # A registered algorithm may read its schedule in Python.
-        return None
-    return builtin_at_rate(program)
+    except (TypeError, ValueError):  # Some schedules and algorithms read the rate in Python.
+        return False
+    return True
 
 
 def code_of(program: Program) -> Hashable:
@@ -130,7 +124,7 @@ class Programs:
 
     Args:
       run: One of the runs.
-      optimizer: Creates the optimizer for a learning rate.
+      with_rate: Changes the learning rate, or is None if all runs have that of `run`.
 
     Attributes:
       step_one: The step of one run.
@@ -138,34 +132,24 @@ class Programs:
       width: The most runs that `step_all` has been given. Fewer are padded to this number.
     """
 
-    def __init__(self, run: Run, optimizer: AtRate):
+    def __init__(self, run: Run, with_rate: WithRate | None):
+        program = run.program
+
         def node_step(
             state: TrainState, batch: data.Batch, frozen: PyTree, own: Any, *, phase: int
         ) -> Any:
             rate, seed = own
-            return make_node_step(
-                run.program.objective,
-                optimizer(rate),
-                accumulate=run.settings.accumulate,
-                seed=seed,
-                extra_args=run.program.algorithm.extra_args,
-            )(state, batch, frozen, phase=phase)
+            tx = with_rate(program, rate)(program.gossip) if with_rate else program.tx
+            return program.node_step(tx, seed)(state, batch, frozen, phase=phase)
 
-        one = nodes.simulate(
-            node_step,
-            (AXES, 0, None, None),
-            (AXES, 0),
-            vmapped=run.settings.vmapped,
-            compiler_options=run.program.placement.compiler_options,
-            disable_passes=run.settings.disable_passes,
-        )
+        one = program.placement.lift(node_step, in_axes=(AXES, 0, None, None), out_axes=(AXES, 0))
+        assert isinstance(one, Simulated)
 
         def step_all(*arguments: Any, phase: int) -> Any:
             return jax.vmap(functools.partial(one, phase=phase), (0, 0, None, 0))(*arguments)
 
-        one.watches_phase = False  # A run knows its phases.
         self.step_one = one
-        options = run.program.placement.compiler_options
+        options = program.placement.compiler_options
         jitted = donation.Jit(step_all, 0, ["phase"], compiler_options=options)
         shares = "shared_executables" not in run.settings.disable_passes
         self.step_all = Rounds(jitted, lambda _: run.settings.nodes, options, shares)

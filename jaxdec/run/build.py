@@ -153,8 +153,7 @@ def build(
         named = dataclasses.replace(settings.algorithm, options=options)
         settings = dataclasses.replace(settings, algorithm=named)
         gossip = _gossip(settings, made, placement, specs)
-        after_search = functools.partial(optimizer, order="atc")  # type: ignore[call-arg]
-        algorithm = make_algorithm(settings, after_search, made, gossip, outer, shapes)
+        algorithm = make_algorithm(settings, optimizer, made, gossip, outer, shapes)
     run_data = RunData(settings, dataset, parts, placement, processes)
     program = Program(
         settings,
@@ -239,8 +238,8 @@ def make_algorithm(
     extra_args = (WEIGHT,) if may_average_gradients and WEIGHT in objective.metrics else ()
     exchange = model_needs.exchange(settings, objective)
     algorithm = Algorithm(
-        settings, own, None, extra_args, settings.sync, own_outer, exchange=exchange
-    )
+        settings, None, None, extra_args, settings.sync, own_outer, exchange=exchange
+    ).with_optimizer(own)
     if own is None and own_outer is None and not algorithm.has_method:
         return algorithm.adapted(objective, gossip)
     return calling.find(algorithm, objective, gossip, batch_shapes)

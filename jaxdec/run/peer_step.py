@@ -61,7 +61,7 @@ def _node_step(
     updates = state.opt_state.steps
     algorithm = dataclasses.replace(program.algorithm, sync=None)
     algorithm = schedules.following(algorithm, state.step, updates)
-    tx = algorithm(ALONE, lambda _: program.settings.schedule(state.step))
+    tx = algorithm.with_schedule(lambda _: program.settings.schedule(state.step))(ALONE)
 
     def update(grads: PyTree, outer: LocalStepsState, params: PyTree, **extra: Any) -> Any:
         changes, inner = tx.update(grads, outer.inner, params, **extra)

@@ -204,7 +204,7 @@ class Program:
     @functools.cached_property
     def _jitted_steps(self) -> tuple[Lifted, Packing | None]:
         """The step for plain and for packed states. They keep what the memory check compiles."""
-        step, placement = self._node_step(), self.placement
+        step, placement = self.node_step(self.tx, self.settings.seed), self.placement
         others = (0, None) if self.given_rounds is None else (0, None, None)
         # The output keeps the input's sharding, so the next step does not recompile.
         state = dataclasses.replace(
@@ -219,8 +219,8 @@ class Program:
         sends_first = algorithm.gossips and not (algorithm.waits_for_gradient or self.settings.sync)
         return lifted, Packing(step, others, placement, self.state_specs, like, sends_first)
 
-    def _node_step(self) -> NodeStep:
-        """Returns one node's step, with its transfers arranged for the run's devices."""
+    def node_step(self, tx: optax.GradientTransformationExtraArgs, seed: Any) -> NodeStep:
+        """Returns one node's step, arranged for its devices. Simulated nodes take any `tx`."""
         platform, hierarchical = self.placement.platform, self.gossip.local_axis is not None
         shares: Any = compiler.INTERLEAVE_ARGS.get(platform, {}) if hierarchical else {}
         sends_int4 = self.placement.mesh is not None and self.gossip.few_bits == 4
@@ -241,7 +241,7 @@ class Program:
             make_node_step,
             objective,
             accumulate=self.settings.accumulate,
-            seed=self.settings.seed,
+            seed=seed,
             axes=self.gossip.axes,
             unrolled_ends=unrolled_ends,
             in_halves=has_two_hops,
@@ -251,10 +251,7 @@ class Program:
             may_search=self.algorithm.may_search(self.gossip, self.model.params),
         )
         given = self.given_rounds
-        if given is None:
-            step = make(self.tx)
-        else:
-            step = given.node_step(make, self.algorithm, self.gossip)
+        step = make(tx) if given is None else given.node_step(make, self.algorithm, self.gossip)
         step = communication.streams_of(self.settings, platform).apply(step)
         sends_shares = self.settings.lift == "mesh" and self.settings.mesh.data > 1
         has_stages = hierarchical or self.gossip.parts > 1 or sends_shares or has_two_hops

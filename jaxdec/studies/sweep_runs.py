@@ -20,6 +20,7 @@ from jaxdec.console import screen, silenced
 from jaxdec.errors import ConfigError
 from jaxdec.loop import batched
 from jaxdec.loop.run_context import keep_compiled
+from jaxdec.run.processes import JAX_PROCESSES
 from jaxdec.run.program import Program
 from jaxdec.studies import own_modules, rows, trials
 from jaxdec.trainer.experiment import Experiment
@@ -155,7 +156,8 @@ def _family(
 
     with naming(), silenced():
         workdir = folder / first.row["workdir"]
-        example = Experiment(first.config).build(folder=workdir)
+        plain = trials.Trial(functools.partial(Experiment, first.config), workdir)
+        example = plain.build(JAX_PROCESSES, plain.experiment())
         if not is_only_run and _is_better_simulated(example.program):
             lift = "simulate"
             example = Experiment(first.config, lift=lift).build(folder=workdir)
@@ -163,7 +165,7 @@ def _family(
         return trials.Family(
             list(map(trial, requests)),
             example,
-            batched.named_at_rate,
+            batched.with_named_rate,
             naming,
             code_may_differ=has_task,
             most=most,

@@ -160,14 +160,15 @@ def _family(
     name: str, variant: Variant, seeds: Sequence[int], root: storage.Path | None
 ) -> trials.Family:
     """Checks a variant by building one of its runs, and returns those of all seeds and rates."""
-    experiment = variant.experiment(seeds[0], variant.rates[0])
+    first = trials.Trial(functools.partial(variant.experiment, seeds[0], variant.rates[0]))
+    experiment = first.experiment()
     if engine_table.row(engine := experiment.config.engine).uses_hub:
         raise ConfigError(
             f"engine={engine!r} trains one shared run, but compare trains many; remove `engine` to "
             "simulate them"
         )
     with engines.connected(experiment.config) as processes:
-        example = experiment.build(processes)
+        example = first.build(processes, experiment)
     if len(seeds) > 1 and example.settings.algorithm.gossips:
         random_graphs.warn_if_shared(experiment.config, f"variant {name!r}")
     members = [
@@ -183,7 +184,7 @@ def _family(
     return trials.Family(
         members,
         example,
-        variant.traced_optimizer,
+        variant.with_rate,
         functools.partial(_naming, name),
         code_may_differ=variant.builds_model,
     )

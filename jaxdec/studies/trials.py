@@ -23,11 +23,12 @@ from jaxdec.loop.reporting.metrics import history_of, with_nan
 from jaxdec.loop.results.result import Result
 from jaxdec.loop.run_context import RunContext, keeping_compiled, no_gc_of_existing_objects
 from jaxdec.loop.store import Store
+from jaxdec.models import builders
 from jaxdec.run import device_memory
 from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
-from jaxdec.studies import training_loss
+from jaxdec.studies import module_state, training_loss
 from jaxdec.studies.outcome import Outcome
 from jaxdec.trainer import trainer
 from jaxdec.trainer.experiment import Experiment
@@ -48,24 +49,34 @@ class Trial:
       keeps_result: Whether to collect the models in `result`.
       is_scored: Whether its summary needs the mean model's training loss, to choose a rate.
       when_built: Is called once the run has been built, and so has imported the user's modules.
+      sets_module: Whether its task or model builder changed a module in the latest `build`.
       outcome: The run's config and metrics, once it has ended.
       metrics: The names of the metrics that its loss reports, once it has ended.
       result: The result of a run that has finished.
     """
 
     experiment: Callable[[], Experiment]
-    folder: storage.Path | None
-    rate: float | None
+    folder: storage.Path | None = None
+    rate: float | None = None
     keeps_result: bool = False
     is_scored: bool = False
     when_built: Callable[[], None] = lambda: None
+    sets_module: bool = False
     outcome: Outcome = dataclasses.field(init=False, repr=False)
     metrics: tuple[str, ...] = ()
     result: Result | None = None
 
     def build(self, processes: Processes, experiment: Experiment, like: Run | None = None) -> Run:
         """Builds the run. It draws no plots, because the study has one figure for all."""
+        model = experiment.task and experiment.task.model
+        calls_user = experiment.task is None or builders.is_builder(model)
+        before = calls_user and module_state.snapshot(model)
         run = experiment.build(processes, self.folder, like)
+        self.sets_module = calls_user and processes.any(module_state.snapshot(model) != before)
+        if self.sets_module:
+            del run  # Two models may not fit into memory.
+            jax.clear_caches()  # The user's jitted functions have kept traces of the former state.
+            run = self.experiment().build(processes, self.folder, like)
         self.when_built()
         return dataclasses.replace(run, draws_plots=False)
 
@@ -101,8 +112,7 @@ class Family:
     Args:
       trials: The runs.
       example: One of them, already built. It is not kept.
-      at_rate: Takes a run, and returns its optimizer as a function of a traced learning rate, or
-        None if the rate cannot be traced.
+      with_rate: Returns the algorithm of a run with another learning rate.
       naming: Returns a context that adds the family's name to errors.
       code_may_differ: Whether each run creates its own model or loss.
       most: The most runs to batch together. The default is `MAX_RUNS`.
@@ -116,7 +126,7 @@ class Family:
         self,
         trials: Sequence[Trial],
         example: Run,
-        at_rate: Callable[[Program], batched.AtRate | None],
+        with_rate: batched.WithRate,
         naming: Callable[[], contextlib.AbstractContextManager[None]],
         *,
         code_may_differ: bool,
@@ -131,7 +141,8 @@ class Family:
         self.capacity = _batch_size(example, len(trials), most or MAX_RUNS)
         self.code_may_differ = code_may_differ
         has_rates = self.capacity and len({trial.rate for trial in trials}) > 1
-        self._at_rate = at_rate if has_rates and at_rate(example.program) else None
+        traces_rate = has_rates and batched.can_trace_rate(example.program, with_rate)
+        self._with_rate = with_rate if traces_rate else None
         # `Programs` keep one run's frozen parameters in memory, beside those of the next.
         self._shares = len(trials) > 1 and tree_bytes(example.program.model.frozen) <= MAX_BYTES
 
@@ -142,7 +153,7 @@ class Family:
 
     def compiled_rate(self, trial: Trial) -> float | None:
         """Returns the learning rate of a run if it is a constant of the compiled step."""
-        return None if self._at_rate else trial.rate
+        return None if self._with_rate else trial.rate
 
     def code_of(self, program: Program) -> Hashable:
         """Returns a value that is equal for runs that can share a compiled model and loss."""
@@ -152,10 +163,7 @@ class Family:
 
     def programs(self, run: Run) -> batched.Programs | None:
         """Returns jitted functions for the runs with the code of `run`, if they can share any."""
-        if not self._shares:
-            return None
-        optimizer = self._at_rate(run.program) if self._at_rate else None
-        return batched.Programs(run, optimizer or (lambda _: run.program.tx))
+        return batched.Programs(run, self._with_rate) if self._shares else None
 
 
 def capacity(program: Program) -> int:
@@ -223,15 +231,19 @@ def train(families: Sequence[Family], console: Console) -> Iterator[Sequence[Tri
     total = sum(len(family.trials) * family.steps for family in families)
     bar = ProgressBar(console, f"{count} runs", total)
 
-    def at_once(some: Sequence[_Batch]) -> list[Trial]:
+    def at_once(some: Sequence[_Batch]) -> Iterator[list[Trial]]:
         with silenced():
-            _train_at_once(list(zip(devices, some, strict=False)), bar)
+            has_trained = _train_at_once(devices, some, bar)
         trainer.release_memory()
-        return [trial for batch in some for trial in batch.trials]
+        if has_trained:
+            yield [trial for batch in some for trial in batch.trials]
+        else:
+            for part in some if len(some) > 1 else _divided(some, len(some[0].trials)):
+                yield from at_once([part])
 
     with keeping_compiled(), no_gc_of_existing_objects(), bar:
         for batch in _divided([_Batch(*key, trials) for key, trials in finished.items()], 1):
-            yield at_once([batch])  # This only checks them.
+            yield from at_once([batch])  # This only checks them.
         for family, trial in alone:
             with family.naming(), silenced():
                 _train_alone(trial)
@@ -239,7 +251,7 @@ def train(families: Sequence[Family], console: Console) -> Iterator[Sequence[Tri
             bar.advance(family.steps)
             yield [trial]
         for first in range(0, len(batches), len(devices)):
-            yield at_once(batches[first : first + len(devices)])
+            yield from at_once(batches[first : first + len(devices)])
 
 
 def _usable_devices() -> Sequence[jax.Device | None]:
@@ -334,22 +346,26 @@ def _reporter(context: RunContext, programs: batched.Programs | None) -> Reporte
     return reporter
 
 
-def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -> None:
-    """Trains one batch of runs on each device."""
-    end = bar.completed + sum(len(batch.trials) * batch.family.steps for _, batch in placed)
+def _train_at_once(devices: Sequence[_Device], batches: Sequence[_Batch], bar: ProgressBar) -> bool:
+    """Trains one batch on each device, or returns False if the runs set modules differently."""
+    end = bar.completed + sum(len(batch.trials) * batch.family.steps for batch in batches)
     stores: dict[Trial, Store] = {}
     contexts, means = {}, {}
     groups: dict[lockstep.Lockstep, list[Trial]] = {}
     with contextlib.ExitStack() as stack:
-        for device, batch in placed:
+        for device, batch in zip(devices, batches, strict=False):
             scope = functools.partial(device.scope, batch.family)
             with scope():
                 alike = collections.defaultdict(list)
                 first_with: dict[float | None, Run] = {}  # By the learning rate.
                 for trial in batch.trials:
-                    experiment = trial.experiment()
-                    like = first_with.get(trial.rate)
+                    experiment, like = trial.experiment(), first_with.get(trial.rate)
                     run = device.moved(trial.build(JAX_PROCESSES, experiment, like))
+                    if trial.sets_module:
+                        for each in devices:
+                            each.keep_only(())
+                        if stores:  # These runs have yet to trace functions and to read data.
+                            return False
                     if not batch.family.code_may_differ:
                         first_with.setdefault(trial.rate, run)
                     code = batch.family.code_of(run.program)
@@ -361,7 +377,6 @@ def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -
                         start = int(context.state.step)
                         programs = device.programs(batch, code, context, trial.rate or 0.0)
                         alike[programs, start].append(trial)
-                        bar.advance(start)
                 device.keep_only([programs for programs, _ in alike])
                 for (programs, _), trials in alike.items():
                     members = [contexts[trial] for trial in trials]
@@ -369,6 +384,7 @@ def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -
                     reporters = [_reporter(context, programs) for context in members]
                     stepper = batched.BatchedRuns(members, rates, programs)
                     groups[lockstep.Lockstep(reporters, stepper, scope)] = trials
+        bar.advance(sum(group.step * len(trials) for group, trials in groups.items()))
         lockstep.train(list(groups), bar.advance)
         for group, trials in groups.items():
             for i, (trial, ending) in enumerate(zip(trials, group.endings(), strict=True)):
@@ -383,3 +399,4 @@ def _train_at_once(placed: Sequence[tuple[_Device, _Batch]], bar: ProgressBar) -
     for trial, store in stores.items():
         if store.summary:
             trial.end(store.run, store, means.get(trial))
+    return True

@@ -1,7 +1,6 @@
 """Builds the `fit` arguments for each configuration, seed and learning rate of a comparison."""
 
 import copy
-import dataclasses
 import functools
 import inspect
 import itertools
@@ -9,12 +8,11 @@ import math
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-import jax
-
 from jaxdec.data.sources import EachNode
 from jaxdec.errors import ConfigError
 from jaxdec.loop import batched
 from jaxdec.models import builders
+from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.program import Program
 from jaxdec.studies.merging import merged
 from jaxdec.studies.tuning import VALIDATION
@@ -68,28 +66,11 @@ class Variant:
             given["optimizer"] = _with_rate(optimizer, rate)
         return arguments.parse(**given, seed=seed)
 
-    def traced_optimizer(self, program: Program) -> batched.AtRate | None:
-        """Returns a function that maps a learning rate, which may be a JAX tracer, to an optimizer.
-
-        Returns None if only one learning rate is tried, or if the optimizer does not accept a
-        tracer as its learning rate.
-        """
-        if len(self.rates) == 1:
-            return None
+    def with_rate(self, program: Program, rate: Any) -> Algorithm:
+        """Returns the algorithm of a run with another learning rate, which may be a JAX tracer."""
         if isinstance(self._arguments["optimizer"], str | None):
-            return batched.named_at_rate(program)
-
-        def algorithm(rate: Any) -> Any:
-            return dataclasses.replace(program.algorithm, own=self.experiment(0, rate).optimizer)
-
-        def try_update(rate: jax.Array) -> None:
-            algorithm(rate).trace(program.gossip, program.model.params, 0)
-
-        try:
-            jax.eval_shape(try_update, 1.0)
-        except (TypeError, ValueError):  # Some optax schedules branch on their peak rate.
-            return None
-        return lambda rate: algorithm(rate)(program.gossip)
+            return batched.with_named_rate(program, rate)
+        return program.algorithm.with_optimizer(self.experiment(0, rate).optimizer)
 
 
 def replayable(given: Mapping[str, Any]) -> dict[str, Any]:

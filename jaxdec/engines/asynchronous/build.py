@@ -95,7 +95,7 @@ def make_update_fn(
         algorithm = program.algorithm
         if sets_schedules:
             algorithm = schedules.following(algorithm, step, count)
-        tx = algorithm(alone, schedule)
+        tx = algorithm.with_schedule(schedule)(alone)
         if STEP in program.algorithm.extra_args:
             extra = extra | {STEP: step}
         updates, opt_state = tx.update(grads, opt_state, params, phase=0, **extra)

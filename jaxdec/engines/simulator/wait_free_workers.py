@@ -234,7 +234,7 @@ def _step(program: Program, mailboxes: list[Mailbox] | None, extra: Any, *given:
         algorithm = schedules.following(algorithm, step, count)
     else:
         step = count
-    tx = algorithm(gossip, lambda _: program.settings.schedule(step))
+    tx = algorithm.with_schedule(lambda _: program.settings.schedule(step))(gossip)
     extra = extra | {STEP: step} if STEP in algorithm.extra_args else extra
     key = shared_key(program.settings.seed, count, program.settings.nodes)
     updates, state = tx.update(grads, state, params, phase=count, key=key, **extra)

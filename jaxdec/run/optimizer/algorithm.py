@@ -134,19 +134,14 @@ class Algorithm:
         default_factory=dict, init=False, repr=False, compare=False
     )
 
-    def __call__(
-        self, gossip: Gossip, schedule: optax.Schedule | None = None
-    ) -> optax.GradientTransformationExtraArgs:
-        """Creates the run's optax transform, which communicates through `gossip`.
-
-        `schedule` overrides the learning rate of a built-in algorithm.
-        """
+    def __call__(self, gossip: Gossip) -> optax.GradientTransformationExtraArgs:
+        """Creates the run's optax transform, which communicates through `gossip`."""
         gossip = dataclasses.replace(gossip, explicit_phase=True, safeguards=False)
         if not self.has_method:
             gossip = dataclasses.replace(gossip, equal_phases=True)
             if self.settings.lift == "simulate" and type(gossip) is Gossip:
                 gossip = gossip._copy_as(LookedUp)
-        tx = self._transform(gossip, schedule)
+        tx = self._transform(gossip)
         if self.state_dtypes:
             tx = _with_dtypes(tx, self.state_dtypes)
         if self.has_infinite:
@@ -156,6 +151,18 @@ class Algorithm:
         if self.exchange is not None:
             tx = shared_state.beside(tx, MODEL_STATE, functools.partial(self._exchanged, gossip))
         return tx
+
+    def with_schedule(self, schedule: optax.Schedule) -> "Algorithm":
+        """Returns a copy with another learning rate, which only a named algorithm uses."""
+        settings = dataclasses.replace(self.settings, schedule=schedule)
+        return dataclasses.replace(self, settings=settings)
+
+    def with_optimizer(self, own: Callable[..., Any] | None) -> "Algorithm":
+        """Returns a copy with the user's optimizer, in the order that the settings have chosen."""
+        named = self.settings.algorithm
+        if own and named.name == factories.DECENTRALIZED and not self.settings.chooses_push_sum:
+            own = functools.partial(own, order=named.order)
+        return dataclasses.replace(self, own=own)
 
     def _exchanged(self, gossip: Gossip, state: Any, /, *, phase: Any, **extra: Any) -> Any:
         assert self.exchange is not None
@@ -177,23 +184,19 @@ class Algorithm:
             allowed = settings.config.allow_unstable
             gossip = dataclasses.replace(gossip, safeguards=True, allow_unstable=allowed)
             with factories.as_config_error():
-                dataclasses.replace(self, settings=checked)._transform(gossip, None)
+                dataclasses.replace(self, settings=checked)._transform(gossip)
 
-    def _transform(
-        self, gossip: Gossip, schedule: optax.Schedule | None
-    ) -> optax.GradientTransformationExtraArgs:
+    def _transform(self, gossip: Gossip) -> optax.GradientTransformationExtraArgs:
         if self.sync is not None:
-            local = self.local_steps(gossip, schedule)
+            local = self.local_steps(gossip)
             return optax.GradientTransformationExtraArgs(local.init, local.update)
-        tx = self._optimizer(gossip, schedule)
+        tx = self._optimizer(gossip)
         if STEP not in self.extra_args:
             return tx
         return _with_step(tx, self.takes_step, (lambda t: t) if self._traces_phase else None)
 
-    def _optimizer(
-        self, gossip: Gossip, schedule: optax.Schedule | None
-    ) -> optax.GradientTransformationExtraArgs:
-        named, schedule = self.settings.algorithm, schedule or self.settings.schedule
+    def _optimizer(self, gossip: Gossip) -> optax.GradientTransformationExtraArgs:
+        named, schedule = self.settings.algorithm, self.settings.schedule
         beta = self.settings.gossip_momentum
         more = {} if beta is None else {"gossip_momentum": beta}
         if self.own is None and not named.is_method:
@@ -208,7 +211,7 @@ class Algorithm:
             tx = optimizer_noise.independent(tx, only_optax=only_optax)
         return tx if self.layout is None else self.layout.wrap(tx)
 
-    def local_steps(self, gossip: Gossip, schedule: optax.Schedule | None = None) -> LocalSteps:
+    def local_steps(self, gossip: Gossip) -> LocalSteps:
         """Returns the optimizer of a run whose nodes take several local steps between exchanges.
 
         The result has two parts. Its inner optimizer takes the local steps without communication.
@@ -216,7 +219,7 @@ class Algorithm:
         """
         settings, sync = self.settings, self.sync
         assert sync is not None
-        inner = self.inner(Gossip(isolated(1)), schedule)
+        inner = self.inner(Gossip(isolated(1)))
         custom = self.custom_outer
         if custom is not None and self.settings.outer.name == factories.DECENTRALIZED:
             assert custom.own is not None
@@ -307,19 +310,11 @@ class Algorithm:
         return self.traced(gossip, params, phase).update.jaxpr
 
     def traced(
-        self,
-        gossip: Gossip,
-        params: PyTree,
-        phase: int,
-        schedule: optax.Schedule | None = None,
-        calls: Calls | None = None,
+        self, gossip: Gossip, params: PyTree, phase: int, calls: Calls | None = None
     ) -> Traced:
-        """Traces one node's optimizer, and records its calls of gossip in `calls`.
-
-        `schedule` overrides a named algorithm's learning rate.
-        """
+        """Traces one node's optimizer, and records its calls of gossip in `calls`."""
         gossip = dataclasses.replace(gossip, specs=None)
-        tx = self(gossip if calls is None else calls.through(gossip), schedule)
+        tx = self(gossip if calls is None else calls.through(gossip))
 
         def update(step: jax.Array, grads: PyTree, params: PyTree, state: Any) -> Any:
             key = shared_key(self.settings.seed, step, gossip.topology.n)

@@ -63,9 +63,10 @@ def of_method(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> set[str]:
     def _learning_rate(count: Any) -> Any:
         return settings.schedule(count)
 
+    watched = algorithm.with_schedule(_learning_rate)
     clocks: set[str] = set()
     for phase in set(algorithm.pattern.phases):
-        clocks.update(_counters_read(algorithm.traced(gossip, params, phase, _learning_rate)))
+        clocks.update(_counters_read(watched.traced(gossip, params, phase)))
     shown = params if algorithm.layout is None else algorithm.layout.show(params)
     state = state_shapes(dataclasses.replace(algorithm, layout=None)(gossip), shown, gossip)
     known = {*clocks, *_by_their_names(state)}
