@@ -1,6 +1,8 @@
 """`fit` and `compare` train a user's model on the virtual clock."""
 
+import functools
 import os
+import shutil
 import signal
 
 import numpy as np
@@ -14,7 +16,7 @@ from jaxdec.studies.comparison import Comparison
 from jaxdec.trainer.trainer import simulate
 
 X = np.random.default_rng(0).normal(size=256).astype(np.float32)
-MODEL = np.array(3, np.float32)
+MODEL, OTHER = np.array(3, np.float32), np.array(-5, np.float32)
 PLAIN = dict(train=X, test=X, optimizer=optax.sgd(0.1), topology="ring", nodes=4, verbose=False)
 PLAIN |= dict(batch_size=64, steps=12, log_every=3, eval_every=4)
 SLOW = dict(clock={"seconds": 0.5}, asynchronous={"slow_factor": 10.0})
@@ -183,3 +185,35 @@ def test_a_restored_run_resumes_without_its_source(method, tmp_path):
     found = train(workdir=tmp_path / "run", **fields)
     assert found.summary["virtual_seconds"] == expected.summary["virtual_seconds"]
     assert found.model == expected.model
+
+
+def interrupted(folder, method="ad_psgd"):
+    """Returns the fields of a simulation that has failed after its checkpoint of step 4."""
+    fields = dict(clock={"method": method, "spread": 0.3}, check_workdir=False)
+    with pytest.raises(ZeroDivisionError):
+        fit(**fields, workdir=folder, callbacks=[lambda progress: 1 / 0])
+    return fields
+
+
+@pytest.mark.slow
+@pytest.mark.weekly("parameter_server", "wait_free")
+@pytest.mark.parametrize("method", ["ad_psgd", "parameter_server", "wait_free"])
+def test_a_script_with_other_initial_weights_resumes_to_the_bit(method, tmp_path):
+    fields = interrupted(tmp_path, method)
+    resumed, whole = jaxdec.fit(OTHER, loss, **PLAIN | fields, workdir=tmp_path), fit(**fields)
+    np.testing.assert_equal([resumed.history, resumed.model], [whole.history, whole.model])
+
+
+@pytest.mark.slow
+def test_a_simulation_goes_on_only_if_it_reaches_its_checkpoint_again(tmp_path):
+    fields = interrupted(run := tmp_path / "run")
+    refused = functools.partial(pytest.raises, ConfigError, match="saved params.* restore=")
+    with refused():
+        fit(**fields, workdir=run, train=X[::-1])
+    with refused():
+        jaxdec.fit(MODEL, lambda w, x: 2 * loss(w, x), **PLAIN | fields, workdir=run)
+    assert fit(**fields, train=X[::-1], restore=run).summary["steps"] == 12
+    shutil.rmtree(run / "origin")  # Version 0.11 wrote none.
+    with refused():
+        jaxdec.fit(OTHER, loss, **PLAIN | fields, workdir=run)
+    assert fit(**fields, workdir=run).model == fit(**fields).model

@@ -11,6 +11,7 @@ from etils import epath
 from ml_collections import ConfigDict
 
 from jaxdec import storage
+from jaxdec._arrays import is_key
 from jaxdec.config.settings import Settings
 from jaxdec.engines import spmd
 from jaxdec.engines.asynchronous import build, shared_data
@@ -30,10 +31,11 @@ from jaxdec.loop.run_context import RunContext
 from jaxdec.loop.store import Store
 from jaxdec.run.run import Run
 from jaxdec.workdir import stored
+from jaxdec.workdir.array_names import named_leaves
 from jaxdec.workdir.checkpoint import Checkpoints
 from jaxdec.workdir.state import TrainState
 
-ORIGIN = "origin"  # The folder of a workdir with the state from which a restored run began.
+ORIGIN = "origin"  # The folder of a workdir with the state from which the simulation began.
 # These metrics would describe the machine that simulates.
 _OF_REAL_TIME = ("examples_per_second", "tokens_per_second", "mfu", "data_wait")
 
@@ -112,9 +114,9 @@ def _logged(method: methods.Method, window: Sequence[Applied]) -> dict[str, Any]
 
 
 def _origin(session: RunContext) -> TrainState:
-    """Returns the state at virtual time 0. A restored run keeps a copy, to resume from."""
+    """Returns the state at virtual time 0. The workdir keeps a copy, to resume from."""
     run, state = session.run, session.state
-    folder = session.folder / ORIGIN if session.folder and run.settings.restore else None
+    folder = session.folder / ORIGIN if session.folder else None
     if session.checkpoints.latest_step() is None:
         if folder is not None:
             if folder.exists():  # An earlier start has ended before its first checkpoint.
@@ -177,6 +179,7 @@ def _train_asynchronous(
         total = method.events.sent / n if isinstance(method.events, WaitFree) else sent * step
         stops = session.terminated.is_set()
         if step == resumed:
+            _check_repeated(_state_of_nodes(method, n, step), session)
             earlier = _earlier_bytes(session, method.events)
             reporter.catch_up(earlier + total)
         elif step > resumed:
@@ -195,6 +198,18 @@ def _train_asynchronous(
     if session.folder is not None:
         method.save_mixing(session.folder)
     return method.summary() | {"bytes_sent_per_node_per_step": sent}
+
+
+def _check_repeated(repeated: TrainState, session: RunContext) -> None:
+    """Refuses to go on unless the repeated steps have led to the checkpoint, up to rounding."""
+    saved = named_leaves(session.state)
+    for name, x in named_leaves(repeated).items():
+        if not (is_key(x) or np.allclose(x, saved[name], 1e-4, 1e-6, equal_nan=True)):
+            raise ConfigError(
+                f"repeating the simulation in {session.folder} does not give its saved {name}; use "
+                "its loss, initial weights and order of data, or continue in a new workdir with "
+                f"config.restore={session.folder}"
+            )
 
 
 def _bytes(method: methods.Method, throughput: Throughput, size: int) -> int:
