@@ -1,13 +1,14 @@
-"""What began with a former default algorithm is refused, and continues as the refusal says."""
+"""What began with a former default algorithm can be continued, and never joins today's runs."""
 
 import functools
-import json
+import shutil
 
 import numpy as np
 import pytest
 
 import jaxdec
 from jaxdec.errors import ConfigError
+from jaxdec.studies import rows, workdirs
 from tests.support import runs
 
 pytestmark = pytest.mark.slow
@@ -15,11 +16,12 @@ pytestmark = pytest.mark.slow
 SWEEP = """import jaxdec
 def get_config():
     config = jaxdec.default_config()
-    config.update(nodes=2, steps=1, batch_size=2, eval_examples=8, model=dict(hidden=(2,)))
+    config.update(nodes=2, steps=2, checkpoint_every=1, batch_size=2, eval_examples=8)
+    config.model.hidden = (2,)
     return config
 def sweep(add):
-    add(**{})
-    add(**{})
+    for seed in range({}):
+        add(label="Baseline", seed=seed, **{})
 """
 
 
@@ -33,22 +35,24 @@ def test_a_run_of_fit_names_the_argument(former, algorithm, tmp_path):
     assert fit(algorithm=algorithm, optimizer=former).model == first.model
 
 
-def test_a_sweep_names_the_flag_and_trains_nothing(tmp_path):
+def test_the_former_baseline_of_a_sweep_continues_alone_and_shares_no_row(tmp_path):
     file, folder = tmp_path / "mine.py", tmp_path / "sweep"
-    call = functools.partial(runs.call, "sweep", f"--config={file}", f"--workdir={folder}")
-    baseline = {"algorithm.name": "allreduce"}
-    former = {"algorithm.name": "accumulated_adamw"}, baseline | {"algorithm.optimizer": None}
-    file.write_text(SWEEP.format(*former))
-    assert call().returncode == 0
-    saved = sorted(folder.glob("runs/*/config.json"))
-    for path in saved:
-        content = json.loads(path.read_text())
-        content["jaxdec"]["version"] = "0.10.0"
-        path.write_text(json.dumps(content))
-    file.write_text(SWEEP.format({}, baseline))
-    done = call()
-    assert (done.returncode, done.stderr.count("\n")) == (2, 1)
-    assert "add --former_defaults" in done.stderr
-    assert call("--former_defaults").returncode == 0
-    assert sorted(folder.glob("runs/*/config.json")) == saved
-    assert "outdated" not in (folder / "results.jsonl").read_text()
+
+    def optimizers():
+        [row] = workdirs.read([folder]).values()
+        return [run.config.algorithm.optimizer for run in row if run.summary]
+
+    def sweep(seeds, **overrides):
+        file.write_text(SWEEP.format(seeds, {"algorithm.name": "allreduce"} | overrides))
+        assert runs.call("sweep", f"--config={file}", f"--workdir={folder}").returncode == 0
+
+    sweep(1, **{"algorithm.optimizer": None})  # Up to 0.10, the baseline lost its optimizer.
+    [old] = folder.glob("runs/*")
+    (old / "summary.json").unlink()
+    shutil.rmtree(old / "checkpoints" / "2")
+    done = runs.call("train", f"--config={old}", f"--workdir={old}")
+    assert "continuing from the checkpoint of step 1" in done.stdout, done.stderr
+    assert optimizers() == [None]
+    sweep(2)
+    assert optimizers() == ["adamw", "adamw"]
+    assert ["outdated" in row for row in rows.read(folder).values()] == [True, False, False]
