@@ -1,10 +1,9 @@
 """Defines `Task`, and loads tasks from users' config files."""
 
-import ast
 import dataclasses
 import functools
-import hashlib
 import importlib.util
+import os
 import pathlib
 import types
 from collections.abc import Callable, Iterable, Mapping
@@ -15,10 +14,10 @@ import jax
 from flax import nnx
 from ml_collections import ConfigDict
 
-from jaxdec import topology
+from jaxdec import copied_code, topology
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import table
-from jaxdec.config import own_imports, trust
+from jaxdec.config import own_imports, syntax, trust
 from jaxdec.data import Dataset, Examples, synthetic
 from jaxdec.data.sources import EachNode
 from jaxdec.errors import ConfigError
@@ -145,7 +144,7 @@ def repeat_registrations(config: ConfigDict) -> None:
     graphs = {config.topology.name, config.topology.outer} - {None}
     is_known = config.algorithm.name in table.NAMES and graphs <= topology.NAMES.keys()
     if not is_known or graphs & topology.REPLACEABLE & topology.BUILTIN:
-        _execute_stored(config)
+        execute_stored(config)
 
 
 def load(config: ConfigDict) -> Task:
@@ -161,7 +160,7 @@ def load(config: ConfigDict) -> Task:
             "this run was trained by jaxdec.fit, and no file defines its model; call "
             "jaxdec.load(workdir, model=...), or define task(config) in a config file"
         )
-    make = getattr(_execute_stored(config), "task", None)
+    make = getattr(execute_stored(config), "task", None)
     if make is None:
         raise ConfigError(
             f"config.task.file={path} defines no task; add def task(config): return "
@@ -182,7 +181,7 @@ def load(config: ConfigDict) -> Task:
     return found
 
 
-def _execute_stored(config: ConfigDict) -> types.ModuleType:
+def execute_stored(config: ConfigDict) -> types.ModuleType:
     """Executes the source in `config.task`, which may come from a stranger's workdir."""
     path = config.task.file or _UNNAMED
     trust.check(path, config.task.source)
@@ -220,11 +219,11 @@ def own_arguments(config: ConfigDict, group: str) -> dict[str, Any]:
     }
 
 
-def label(fields: dict[str, Any]) -> str | None:
+def label(fields: dict[str, Any], parse: syntax.Parse = syntax.parse) -> str | None:
     """Returns an identifier for a saved task: its file name and a hash of its code.
 
-    The hash ignores comments. It also ignores the file's functions `get_config` and `sweep`,
-    because the values that they set are saved in the config anyway.
+    The hash ignores comments and docstrings. It also ignores the file's functions `get_config` and
+    `sweep`, because the values that they set are saved in the config anyway.
 
     Examples:
       >>> label({"file": "a/mine.py", "source": "def task(config): ...  # one"})
@@ -232,21 +231,26 @@ def label(fields: dict[str, Any]) -> str | None:
     """
     if fields["source"] is None:
         return fields["file"]
-    return f"{pathlib.Path(fields['file'] or _UNNAMED).name} ({_digest(fields['source'])})"
+    return f"{pathlib.Path(fields['file'] or _UNNAMED).name} ({_digest(fields['source'], parse)})"
 
 
 @functools.lru_cache(256)
-def _digest(source: str) -> str:
-    tree = ast.parse(source)
+def _digest(source: str, parse: syntax.Parse) -> str:
+    tree = parse(source)
     others = ("get_config", "sweep")
     tree.body = [each for each in tree.body if getattr(each, "name", None) not in others]
-    if ast.get_docstring(tree) is not None:
-        del tree.body[0]
-    return hashlib.sha256(ast.unparse(tree).encode()).hexdigest()[:8]
+    return syntax.digest(tree)
+
+
+def absolute(path: str) -> str:
+    """Returns the absolute path of a file that the user has named."""
+    return os.path.abspath(os.path.expanduser(path))
 
 
 def read(path: str) -> str:
-    """Reads a Python file in the encoding that it declares."""
+    """Reads a Python file in the encoding that it declares, or in a sweep's job its copy."""
+    if (copied := copied_code.sources.get(absolute(path))) is not None:
+        return copied
     return importlib.util.decode_source(pathlib.Path(path).expanduser().read_bytes())
 
 

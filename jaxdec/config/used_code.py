@@ -8,13 +8,16 @@ import ast
 import functools
 import hashlib
 import pathlib
+import re
 import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from ml_collections import ConfigDict
+
 from jaxdec import topology
 from jaxdec.algorithms import outer, table
-from jaxdec.config import factories
+from jaxdec.config import factories, syntax
 
 # Calling these while a module is imported changes nothing.
 _PURE = {"dict", "tuple", "range", "partial", "cache", "dataclass", "field", "jit", "property"}
@@ -29,26 +32,31 @@ _OF_CONFIG = frozenset({"get_config", "sweep"})
 
 
 class _Statement(NamedTuple):
-    text: str  # Without comments.
+    text: str  # Without comments and docstrings.
     defines: frozenset[str] | None  # None if it may have any effect.
     reads: frozenset[str]  # Names, attributes and strings.
     passes: frozenset[str]  # The names that it uses other than for one of their attributes.
     is_reflective: bool
 
 
-def digest(fields: Mapping[str, Any], modules: Mapping[str, str] | None = None) -> str | None:
+def digest(
+    fields: Mapping[str, Any],
+    modules: Mapping[str, str] | None = None,
+    parse: syntax.Parse = syntax.parse,
+) -> str | None:
     """Returns a hash of the code that a run uses, or None if it uses none.
 
     Args:
       fields: The run's config, as nested dicts.
       modules: The source of each of the user's modules that its config file imports. With them,
         the hash also covers other packages that are imported only for their effects.
+      parse: Returns the part of a file that counts.
     """
     if fields["task"]["source"] is None:
         return None
     own = dict(sorted((modules or {}).items()))
     sources = fields["task"]["source"], *own.values()
-    texts = _used(sources, frozenset(_roots(fields)), frozenset(own))
+    texts = _used(sources, frozenset(_roots(fields)), frozenset(own), parse)
     if modules is not None:
         texts = texts + _plugins(sources, frozenset(own))
     return hashlib.sha256("\n".join(texts).encode()).hexdigest()[:8] if texts else None
@@ -71,12 +79,22 @@ def registered(fields: Mapping[str, Any]) -> set[str]:
 
 def _roots(fields: Mapping[str, Any]) -> set[str]:
     names = registered(fields) | ({fields["topology"]["name"]} & topology.REPLACEABLE)
-    return {repr(name) for name in names} | ({"task"} if fields["task"]["file"] else set())
+    task = {"task"} if fields["task"]["file"] else set()
+    return {repr(name) for name in names} | task | _held_classes(fields)
+
+
+def _held_classes(fields: Mapping[str, Any]) -> set[str]:
+    """Returns the names of the classes among a config's values, and of the scopes around them."""
+    values = fields.to_dict() if isinstance(fields, ConfigDict) else dict(fields)
+    text = str(values | {"task": None})  # A saved config has the same text in place of a class.
+    return {x for name in re.findall(r"<(?:class|enum) '(.+?)'>", text) for x in name.split(".")}
 
 
 @functools.lru_cache(256)
-def _used(sources: Sequence[str], roots: frozenset[str], modules: frozenset[str]) -> list[str]:
-    statements = [x for source in sources for x in _statements(source)]
+def _used(
+    sources: Sequence[str], roots: frozenset[str], modules: frozenset[str], parse: syntax.Parse
+) -> list[str]:
+    statements = [x for source in sources for x in _statements(source, parse)]
     module_names = {name.rpartition(".")[2] for name in modules}
     imports = [x for x in statements if x.text.startswith(("import ", "from "))]
     for each in imports:  # A module may be imported under another name.
@@ -101,13 +119,12 @@ def _plugins(sources: Sequence[str], modules: frozenset[str]) -> list[str]:
 
 
 @functools.lru_cache(256)
-def _statements(source: str) -> list[_Statement]:
+def _statements(source: str, parse: syntax.Parse) -> list[_Statement]:
     found = []
-    for node in _one_name_per_import(ast.parse(source).body):
+    for node in _one_name_per_import(parse(source).body):
         nodes, text = list(ast.walk(node)), ast.unparse(node)
-        is_docstring = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
         registers = any(_called(x) == "register" for x in nodes)
-        if is_docstring or text.startswith("if __name__ == '__main__':"):
+        if text.startswith("if __name__ == '__main__':"):
             continue
         reads = frozenset(_reads(nodes))
         bases = {x.value for x in nodes if isinstance(x, ast.Attribute)}

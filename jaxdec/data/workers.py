@@ -28,6 +28,7 @@ import numpy as np
 from absl import flags
 from etils import epy
 
+from jaxdec import copied_code
 from jaxdec.data import copies, open_files, worker_main
 from jaxdec.errors import ConfigError
 
@@ -172,9 +173,11 @@ class _Copy:
     def __init__(self, pickled: bytes, slots: np.ndarray):
         self._pickled = pickled
         self._slots = slots
+        self._code = copied_code.sources, copied_code.paths
 
     @functools.cached_property
     def _f(self) -> Callable[[int], Any]:
+        copied_code.use(*self._code)
         return cloudpickle.loads(self._pickled)
 
     def __call__(self, index: int) -> Any:

@@ -3,16 +3,15 @@
 The command notes the user's files in its index. They are only read later, and never executed.
 """
 
-import ast
 import functools
-import hashlib
 import os
 from typing import Any
 
 from ml_collections import ConfigDict
 
-from jaxdec.config import task
+from jaxdec.config import syntax, task
 from jaxdec.config.completion import completed
+from jaxdec.migration import digests as migration
 from jaxdec.studies import own_modules
 from jaxdec.studies.own_modules import Code
 
@@ -31,13 +30,13 @@ class Notes:
 
     def __init__(self, code: Code, file: str | None):
         self._code, self._file = code, file
-        self._sources = {_absolute(file): task.read(file)} if file else {}
+        self._sources = {task.absolute(file): task.read(file)} if file else {}
         self._files: Files = {}
 
     def of_run(self, config: ConfigDict) -> dict[str, str | None]:
         """Returns the "file" of a run's `task.source`, and a digest of the "used" code."""
         config, file = completed(config), config.task.file or self._file
-        path = _absolute(file) if file and config.task.source else None
+        path = task.absolute(file) if file and config.task.source else None
         if path:
             self._sources[path] = config.task.source
         return {"file": path, "used": self._code.of_config(config)}
@@ -45,12 +44,12 @@ class Notes:
     def files(self) -> Files:
         """Describes the files of the runs, each as it was when it was first seen."""
         found: Files = {
-            _absolute(path): {"digest": _digest(source), "is_hidden": True}
+            task.absolute(path): {"digest": _digest(source), "is_hidden": True}
             for _, path, source in own_modules.loaded()
-            if _absolute(path) not in self._files
+            if task.absolute(path) not in self._files
         }
         for name, (path, source) in self._code.found.items():
-            found[_absolute(path)] = {"digest": _digest(source), "module": name}
+            found[task.absolute(path)] = {"digest": _digest(source), "module": name}
         for path, source in self._sources.items():
             found[path] = found.get(path, {}) | {"digest": _digest(source)}
         self._files = found | self._files
@@ -63,12 +62,12 @@ class Edits:
     A missing file is no edit, because the sweep may have been copied from another machine.
 
     Attributes:
-      paths: The files that have changed in more than comments and layout.
+      paths: The files that have changed in more than comments, docstrings and layout.
     """
 
     def __init__(self, before: Files):
         self._sources = {x: _read(x) for x in before if x.endswith(".py") and os.path.isfile(x)}
-        self.paths = [x for x, now in self._sources.items() if _digest(now) != before[x]["digest"]]
+        self.paths = [x for x, now in self._sources.items() if _differs(now, before[x]["digest"])]
         self._affects_all = any(before[path].get("is_hidden") for path in self.paths)
         modules = {before[x]["module"]: x for x in self._sources if "module" in before[x]}
         self._code = Code(modules.get)
@@ -83,11 +82,8 @@ class Edits:
             if _digest(source) is None:
                 return True
         fields = config.to_dict() | {"task": {"file": config.task.file, "source": source}}
-        return self._code.of_config(fields) != used
-
-
-def _absolute(path: str) -> str:
-    return os.path.abspath(os.path.expanduser(path))
+        former = migration.of_run(fields, self._code.modules(fields))
+        return used not in (self._code.of_config(fields), former)
 
 
 def _read(path: str) -> str | None:
@@ -97,10 +93,15 @@ def _read(path: str) -> str | None:
         return None
 
 
+def _differs(source: str | None, digest: str | None) -> bool:
+    now = _digest(source)
+    return digest not in (now, source and now and migration.of_file(source))
+
+
 @functools.cache
 def _digest(source: str | None) -> str | None:
     """Returns a hash of a file's code, or None if it is not valid Python."""
     try:
-        return source and hashlib.sha256(ast.unparse(ast.parse(source)).encode()).hexdigest()[:8]
+        return source and syntax.digest(syntax.parse(source))
     except (SyntaxError, ValueError):
         return None

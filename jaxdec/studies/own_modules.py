@@ -11,14 +11,18 @@ import sysconfig
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from ml_collections import ConfigDict
+
 import jaxdec
-from jaxdec import storage
+from jaxdec import copied_code, storage
 from jaxdec.config import task, used_code
+from jaxdec.errors import ConfigError
+from jaxdec.migration import digests as migration
 from jaxdec.workdir import workdir
 from jaxdec.workdir.checkpoint import is_saved
 
 FILE = "modules.json"  # A digest of each of the user's modules, from when the run began.
-_USED = "used code"  # The key in that file for `used_code.digest`, with these modules.
+USED = "used code"  # The key in that file for `used_code.digest`, with these modules.
 _LIBRARIES = (sysconfig.get_path("stdlib") + os.sep, os.path.dirname(jaxdec.__file__) + os.sep)
 
 
@@ -51,23 +55,53 @@ class Code:
 
     def of_workdir(self, fields: Mapping[str, Any], folder: storage.Path) -> str | None:
         """Returns the digest of the code with which the run in a workdir began."""
-        before, modules = workdir.read_or_empty(folder / FILE), self.modules(fields)
+        modules = self.modules(fields)
+        before = self._recorded(fields, folder, modules)
         is_same = all(before[x] == _digest(x, modules[x]) for x in modules.keys() & before.keys())
-        return self.of_config(fields) if is_same else before.get(_USED, "unknown")
+        return self.of_config(fields) if is_same else before.get(USED, "unknown")
 
     def record(self, fields: Mapping[str, Any], folder: storage.Path) -> list[str]:
         """Notes the modules in the workdir of a run that `of_workdir` has matched, or of a new one.
 
         Returns the changed modules that no import statement reveals, such as those of `importlib`.
         """
-        before = workdir.read_or_empty(folder / FILE) if is_saved(folder) else {}
+        hidden = self._hidden(fields)
+        before = self._recorded(fields, folder, hidden) if is_saved(folder) else {}
         known = {name: _digest(name, source) for name, source in self.modules(fields).items()}
-        others = {name: _digest(name, source) for name, _, source in loaded() if name not in known}
-        if (now := others | before | known | {_USED: self.of_config(fields)}) != before:
+        others = {name: _digest(name, source) for name, source in hidden.items()}
+        now = others | before | known | {USED: self.of_config(fields)}
+        if now != workdir.read_or_empty(folder / FILE):
             with storage.as_checkpoint_error(f"creating {folder}"):
                 folder.mkdir(parents=True, exist_ok=True)
             workdir.write_json(folder / FILE, now)
         return sorted(name for name in others if others[name] != now[name])
+
+    def check(self, config: ConfigDict, folder: storage.Path) -> None:
+        """Refuses to train a sweep's run with other modules than the sweep has recorded for it."""
+        if not (config.check_workdir and workdir.read_or_empty(folder / FILE)):
+            return
+        if config.task.source is not None:
+            task.execute_stored(config)  # Only then can its modules be found.
+        sources = self._hidden(config)
+        if self.of_workdir(config, folder) != self.of_config(config):
+            sources |= self.modules(config)
+        before = self._recorded(config, folder, sources)
+        if changed := [x for x in sources if x in before and before[x] != _digest(x, sources[x])]:
+            raise ConfigError(
+                f"--workdir={folder} belongs to a sweep with other code in {', '.join(changed)}; "
+                "undo that edit, repeat the sweep's command, or pass --config.check_workdir=False"
+            )
+
+    def _hidden(self, fields: Mapping[str, Any]) -> dict[str, str]:
+        return {name: source for name, _, source in loaded() if name not in self.modules(fields)}
+
+    def _recorded(
+        self, fields: Mapping[str, Any], folder: storage.Path, sources: Mapping[str, str]
+    ) -> dict[str, Any]:
+        """Reads a workdir's digests. Those of unchanged `sources` and runs get today's form."""
+        same = {migration.of_module(name, x): _digest(name, x) for name, x in sources.items()}
+        same[migration.of_run(fields, self.modules(fields))] = self.of_config(fields)
+        return {name: same.get(x, x) for name, x in workdir.read_or_empty(folder / FILE).items()}
 
 
 def _imported(source: str, locate: Callable[[str], str | None]) -> dict[str, tuple[str, str]]:
@@ -101,7 +135,7 @@ def _parent(name: str) -> str:
 
 
 def _origin(name: str) -> str | None:
-    return getattr(_spec(name), "origin", None)
+    return copied_code.paths.get(name) or getattr(_spec(name), "origin", None)
 
 
 def _spec(name: str) -> importlib.machinery.ModuleSpec | None:

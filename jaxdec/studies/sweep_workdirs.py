@@ -10,8 +10,10 @@ from flax.traverse_util import flatten_dict
 from ml_collections import ConfigDict
 
 from jaxdec import storage
-from jaxdec.config import automatic, factories, serialization
+from jaxdec.config import automatic, factories, serialization, used_code
+from jaxdec.config.saved_fields import default_fields
 from jaxdec.errors import ConfigError
+from jaxdec.studies import own_modules
 from jaxdec.studies.own_modules import Code
 from jaxdec.workdir import workdir
 
@@ -19,10 +21,16 @@ Fields = dict[str, Any]
 _FILLED_IN = ("model.revision",)  # A run sets these when it starts.
 
 
-def existing(configs: Mapping[str, ConfigDict], folder: storage.Path, code: Code) -> dict[str, str]:
-    """Returns the relative workdirs of the runs that have one. Both dicts have the runs' keys."""
+def existing(
+    configs: Mapping[str, ConfigDict], aliases: Mapping[str, str], folder: storage.Path, code: Code
+) -> dict[str, str]:
+    """Returns the relative workdirs of the runs that have one. All dicts have the runs' keys.
+
+    A workdir may also be named after the run's other key in `aliases`.
+    """
     free = {x.name[-8:]: f"runs/{x.name}" for x in sorted((folder / "runs").glob("*"))}
     found = {key: free.pop(key[:8]) for key in configs if key[:8] in free}
+    found |= {x: free.pop(y[:8]) for x, y in aliases.items() if x not in found and y[:8] in free}
     if not free or len(found) == len(configs):
         return found
     checks_modules = all(config.check_workdir for config in configs.values())
@@ -35,8 +43,7 @@ def existing(configs: Mapping[str, ConfigDict], folder: storage.Path, code: Code
             saved[_essence(flat)][path] = flat
     listed: dict[str, dict[str, Fields]] = collections.defaultdict(dict)
     for key, config in configs.items():
-        with factories.as_config_error():
-            fields = serialization.fields_of(automatic.settled(config))
+        fields = _fields(config)
         flat = _flat(fields, code.of_config(fields))
         listed[_essence(flat)][key] = flat
     for essence, alike in listed.items():
@@ -53,14 +60,37 @@ def existing(configs: Mapping[str, ConfigDict], folder: storage.Path, code: Code
     return found
 
 
+def expected(config: ConfigDict, code: Code) -> Fields:
+    """Returns what `actual` will find, if a workdir holds the run of `config`."""
+    return _described(_fields(config), code.of_config(config) if config.check_workdir else None)
+
+
+def actual(folder: storage.Path) -> Fields:
+    """Describes the config and the code of the run in a workdir, without executing anything."""
+    used = workdir.read_or_empty(folder / own_modules.FILE).get(own_modules.USED)
+    return _described(workdir.read_config(folder, str(folder)), used)
+
+
+def _described(fields: Fields, used: str | None) -> Fields:
+    return _essential(_flat(fields, used_code.digest(fields))) | {own_modules.USED: used}
+
+
+def _fields(config: ConfigDict) -> Fields:
+    with factories.as_config_error():
+        return serialization.fields_of(automatic.settled(config))
+
+
 def _flat(fields: Fields, used: str | None) -> Fields:
     file = fields["task"]["file"]
     code = {"file": file and storage.path(file).name, "source": used}
     return flatten_dict(fields | {"task": code}, sep=".")
 
 
+def _essential(flat: Fields) -> Fields:
+    """Returns the fields that a run and its workdir must share, unless they have their defaults."""
+    names = sorted(flat.keys() - workdir.HARMLESS - set(_FILLED_IN))
+    return {x: flat[x] for x in names if flat[x] != default_fields().get(x)}
+
+
 def _essence(flat: Fields) -> str:
-    """Returns the fields that a run and its workdir must share."""
-    names = flat.keys() - workdir.HARMLESS - set(_FILLED_IN)
-    text = json.dumps({x: flat[x] for x in names if flat[x] is not None}, sort_keys=True)
-    return repr(json.loads(text, parse_int=float))
+    return repr(json.loads(json.dumps(_essential(flat)), parse_int=float))

@@ -10,6 +10,7 @@ from typing import Any
 from ml_collections import ConfigDict
 
 from jaxdec import storage
+from jaxdec.config.factories import differences
 from jaxdec.errors import ConfigError, warn
 from jaxdec.loop import messages
 from jaxdec.loop.identity import fingerprint
@@ -17,12 +18,14 @@ from jaxdec.loop.reporting.metrics import history_of, read_records
 from jaxdec.migration import sweeps as migration
 from jaxdec.studies import edits, rows, training_loss, tuning
 from jaxdec.studies.outcome import SPLIT, Outcome
+from jaxdec.studies.sweep_workdirs import actual
 from jaxdec.workdir import workdir
 
 # {"format": 2, "runs": [entry, ...]}, with all runs of the latest `compare` or sweep. An entry has
 # "label", "seed", "settings" and "folder", or in place of that a "row" of results.jsonl. It may
 # have "diverged" and "outdated", which give the reason. A sweep also notes its "files", and for
-# each entry the config's "file" and a digest of the "used" code. See `edits`.
+# each entry the config's "file" and a digest of the "used" code, for `edits`, and the "config"
+# that its workdir must hold, from `sweep_workdirs.expected`.
 INDEX = "comparison.json"
 Entry = dict[str, Any]
 
@@ -91,7 +94,8 @@ def outcomes(folder: storage.Path, entries: Sequence[Entry]) -> dict[str, list[O
 def marked(folder: storage.Path) -> dict[str, list[Outcome]]:
     """Reads the runs of a current index, and marks the labels of those whose code was edited."""
     index = _read_json(folder / INDEX)
-    found, edited = outcomes(folder, index["runs"]), edits.Edits(index.get("files", {}))
+    found = outcomes(folder, [_checked(folder, entry) for entry in index["runs"]])
+    edited = edits.Edits(index.get("files", {}))
     if not edited.paths:
         return found
     runs, outdated = {label: iter(each) for label, each in found.items()}, {}
@@ -105,6 +109,20 @@ def marked(folder: storage.Path) -> dict[str, list[Outcome]]:
         "command `jaxdec sweep`"
     )
     return {outdated.get(label, label): each for label, each in found.items()}
+
+
+def _checked(folder: storage.Path, entry: Entry) -> Entry:
+    """Marks an entry as outdated if its workdir holds another run than the sweep has listed."""
+    if "config" not in entry or entry[rows.OUTDATED]:
+        return entry
+    path = folder / entry["folder"]
+    if workdir.has_begun(path) and (found := differences(actual(path), entry["config"])):
+        warn(
+            f"{path} counts as unfinished, because it holds another run than the sweep lists, with "
+            f"{'; '.join(found)}; move it away, or repeat the command `jaxdec sweep`"
+        )
+        return entry | {rows.OUTDATED: "it holds another run"}
+    return entry
 
 
 def read(folders: Sequence[storage.Path]) -> dict[str, list[Outcome]]:
@@ -155,7 +173,7 @@ def _variants(folder: storage.Path) -> dict[str, list[Outcome]]:
     if any("row" in entry for entry in entries):
         warn(
             f"{folder} has rows without workdirs, which have no curves and may be wrong; "
-            "repeat its command `jaxdec sweep` to see which"
+            "repeat its command `jaxdec sweep` to train them again"
         )
     if reasons := [entry[rows.OUTDATED] for entry in entries if entry.get(rows.OUTDATED)]:
         warn(

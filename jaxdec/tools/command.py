@@ -82,7 +82,7 @@ def parse(
         name, given, others, trusts_code = split(argv)
         rest = flags.FLAGS(others)
         if name:
-            flags.FLAGS.config = config_file.read(name, given)
+            flags.FLAGS.config = config_file.read(name, given, trusts_code=trusts_code)
             if trusts_code:
                 task.trust_code(CONFIG.value)
             task.repeat_registrations(CONFIG.value)

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 
 from jaxdec.errors import TrainingDivergedError
 from jaxdec.loop.run_context import keeping_compiled
+from jaxdec.studies.own_modules import Code
 from jaxdec.tools import command
 from jaxdec.trainer import trainer
 from jaxdec.workdir import workdir
@@ -30,6 +31,7 @@ def main(_: Sequence[str]) -> None:
     with command.failures():
         folder = command.workdir()
     with command.connected(config.engine) as world, keeping_compiled():
+        Code().check(config, folder)
         try:
             trainer.train_and_evaluate(config, folder, world)
         except TrainingDivergedError as error:

@@ -1,5 +1,6 @@
 """The runs and the sweep of version 0.11.0 continue, although code is now described otherwise."""
 
+import json
 import pathlib
 import runpy
 import shutil
@@ -45,6 +46,38 @@ def test_an_unfinished_run_of_fit_resumes(tmp_path, capsys, recwarn):
     assert "continuing from the checkpoint of step 2" in "".join(capsys.readouterr())
     finished = jaxdec.load(tmp_path / "finished", {"w": np.zeros(2, "f")})
     np.testing.assert_allclose(result.model["w"], finished.model["w"], rtol=1e-5)
+
+
+def missing():
+    """Returns the number of runs that the sweep's command would train."""
+    sys.modules.pop("objective", None)
+    done = runs.call("sweep", "--config=mine.py", "--workdir=sweep", "--print=slurm")
+    assert done.returncode == 0, done.stderr
+    return len(done.stdout.splitlines())
+
+
+@pytest.mark.usefixtures("old_sweep")
+@pytest.mark.parametrize(
+    ("file", "old", "new", "count"),
+    [
+        ("mine.py", "Estimates", "Finds", 1),
+        ("objective.py", "return 1", "return 2", 1),
+        ("objective.py", "0.5", "0.25", 2),
+    ],
+)
+def test_only_an_edit_of_used_code_retrains_the_sweep(file, old, new, count):
+    edit(file, old, new)
+    assert missing() == count
+    edit("objective.py", "the squared", "the mean squared")
+    assert missing() == count
+
+
+@pytest.mark.usefixtures("old_sweep")
+def test_a_run_with_other_fields_than_the_sweep_lists_is_found_by_its_key():
+    path = FOLDER / UNFINISHED / "config.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"accumulate": 2}))
+    assert missing() == 1
+    assert len(list(FOLDER.glob("runs/*"))) == 2
 
 
 @pytest.mark.usefixtures("old_sweep", "recwarn")

@@ -3,7 +3,7 @@
 import pytest
 
 import jaxdec
-from jaxdec.config import used_code
+from jaxdec.config import serialization, task, used_code
 
 FILE = """
 import jaxdec, helpers, helpers as h
@@ -46,6 +46,37 @@ def digest(name, source, helpers):
 def test_an_edit_affects_the_runs_that_use_it(old, new, affected):
     edited = FILE.replace(old, new), HELPERS.replace(old, new)
     assert [x for x in ALL if digest(x, FILE, HELPERS) != digest(x, *edited)] == affected
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "{}\ndef task(config): return 1",
+        "def task(config):\n  {}\n  return 1",
+        "def task(config):\n  class A:\n    x = 1\n    {}\n  return A",
+        "def task(config):\n  async def f():\n    {}\n    pass\n  return f",
+    ],
+)
+def test_comments_and_docstrings_are_no_edit(template):
+    def digests(line):
+        source = template.format(line)
+        label = task.label({"file": "a.py", "source": source})
+        return label, digest("dsgd", source, ""), digest("dsgd", "from helpers import task", source)
+
+    assert digests("'Eror.'") == digests("'Error.'  # A comment.") == digests("")
+    assert not set(digests("print('Error.')")) & set(digests(""))
+
+
+@pytest.mark.parametrize("scope", ["", "get_config.<locals>."])
+def test_a_class_that_the_config_holds_counts(scope):
+    config = jaxdec.default_config()
+    config.model.head = type("Head", (), {"__qualname__": f"{scope}Head"})
+    code = "def get_config():\n  " * bool(scope) + "class Head: size = {}"
+    found = set()
+    for size in (1, 2):
+        config.task.update(file="a.py", source=FILE + code.format(size))
+        found |= {used_code.digest(x) for x in (config, serialization.fields_of(config))}
+    assert len(found) == 2
 
 
 def test_a_function_named_sweep_counts_if_a_method_calls_it():

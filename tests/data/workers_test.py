@@ -1,5 +1,6 @@
 """Workers get ordinary datasets: with memory maps, lazily opened files and random augmentation."""
 
+import contextlib
 import mmap
 import os
 import pickle
@@ -14,8 +15,8 @@ import optax
 import pytest
 
 import jaxdec
-from jaxdec import data
-from jaxdec.data import copies, indexed
+from jaxdec import copied_code, data
+from jaxdec.data import copies, indexed, workers
 from jaxdec.data.dataset import StepsPlan
 from tests.support import runs
 
@@ -140,3 +141,13 @@ def test_workers_have_few_threads_and_exceed_the_soft_limit_of_open_files():
     )
     assert done.stdout == "2 2\n", done.stderr  # The second waits for the parent's end.
     assert "raise the hard limit (ulimit -Hn), or lower data.workers" in done.stderr
+
+
+@pytest.mark.slow
+def test_a_worker_imports_the_copied_code_of_its_parent(tmp_path, monkeypatch):
+    (file := tmp_path / "edited.py").write_text("VALUE = 2")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(copied_code, "sources", {str(file): "VALUE = 1"})
+    monkeypatch.setattr(copied_code, "paths", {"edited": str(file)})
+    with contextlib.closing(workers.Workers(lambda _: __import__("edited").VALUE, 1, 1, 0)) as pool:
+        assert list(pool) == [1]

@@ -5,6 +5,7 @@ import itertools
 import json
 import os
 import pathlib
+import re
 import shlex
 import shutil
 import signal
@@ -359,6 +360,8 @@ def test_compare_marks_an_edited_method_without_executing_it(place, own_module, 
     before = edited.read_text()
     edited.write_text(before + "# A comment.")
     assert labels() == ["old", "new"]
+    edited.write_text(before.replace("scale=0.5):", "scale=0.5):\n    'A docstring.'"))
+    assert labels() == ["old", "new"]
     edited.write_text(before.replace("scale=0.5", "scale=1"))
     with monkeypatch.context() as elsewhere:
         elsewhere.chdir(folder)
@@ -415,21 +418,15 @@ def test_changed_code_that_no_import_statement_reveals_is_noticed(own_module):
     assert outdated() == [None]
 
 
-def test_an_old_sweep_opens_and_warns_of_rows_that_may_be_wrong(steps):
+def test_an_old_sweep_opens_and_warns_of_rows_that_may_be_wrong():
     shutil.copytree(ROOT / "tests/workdirs/sweep_0_3", ".", dirs_exist_ok=True)
     with pytest.warns(UserWarning, match="may be wrong"):
         assert "test loss" in runs.call("compare", "sweep").stdout
-    with pytest.warns(UserWarning, match="may be wrong") as caught:
-        lines = sweeps.sweep(sweeps.read("mine.py"), "sweep")
-    assert lines == list(rows.read(ROOT / "tests/workdirs/sweep_0_3/sweep").values())
-    assert not steps
-    assert all("from an earlier jaxdec" in reason for reason in outdated("sweep"))
-    reasons = ["2 of the rows", "ignored engine='async'", "ignored restore"]
-    assert all(x in str(y.message) for x, y in zip(reasons, caught, strict=True))
     with pytest.warns(UserWarning, match="may be wrong"):
         done = runs.call("compare", "sweep", "--x=seconds", "--link=1Gbit/s")
     assert [line.split()[-1] for line in done.stdout.splitlines()[2:-1]] == ["2", "1", "1"]
     assert "needs the workdir of 'dsgd'" in done.stderr
+    assert len(jobs("--workdir=sweep")) == len(sweeps.read("mine.py"))
 
 
 @pytest.mark.slow
@@ -597,6 +594,124 @@ def test_jobs_are_printed_until_their_runs_have_finished_or_diverged():
     assert jobs() == [first]
     run_job(first.replace("--workdir=w/", "--config.seed=1 --workdir=w/"))
     assert "holds another run, with seed: 1 vs. 0" in runs.call(*PRINT).stderr
+
+
+@pytest.fixture
+def package(tmp_path, monkeypatch):
+    """Returns a function that writes the module lab.methods.parts, in a folder without __init__."""
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+
+    def forget():
+        for name in ("lab", "lab.methods", "lab.methods.parts"):
+            sys.modules.pop(name, None)
+
+    def write(text):
+        (folder := tmp_path / "lab" / "methods").mkdir(parents=True, exist_ok=True)
+        (folder / "__init__.py").write_text("from . import parts")
+        (folder / "parts.py").write_text(text)
+        forget()
+
+    yield write
+    forget()
+
+
+# Its result is the mean of data.txt, times the factors of a module and of a class in the config.
+SUBMITTED = """
+import pathlib
+import numpy as np
+import jaxdec
+from lab.methods import parts
+
+class Target:
+    factor = 2.0
+
+def get_config(variant):
+    config = jaxdec.default_config()
+    config.update(nodes=2, steps=2, batch_size=2, checkpoint_every=1, target=Target)
+    config.algorithm.name, config.algorithm.learning_rate = "dsgd", float(variant)
+    return config
+
+def task(config):
+    x = np.loadtxt(pathlib.Path(parts.__file__).parents[2] / "data.txt", "f")
+    x = x * parts.FACTOR * config.target.factor
+    return jaxdec.Task(np.zeros((), "f"), lambda w, x: ((w - x) ** 2).mean(), train=x)
+
+def sweep(add):
+    add("0.5", label="Ours")
+"""
+
+
+@pytest.mark.slow
+def test_a_job_trains_the_code_that_was_submitted(package):
+    def submit(factor, source=SUBMITTED):
+        package(f"FACTOR = {factor}")
+        pathlib.Path("mine.py").write_text(source)
+        return jobs()
+
+    def trained(job):
+        package("raise ValueError")
+        shutil.rmtree("lab")  # As on another branch.
+        pathlib.Path("mine.py").unlink(missing_ok=True)
+        done = run_job(job)
+        assert done.returncode == 0, done.stderr
+        folder = pathlib.Path(re.search(r"--workdir=(w/\S+)", job)[1])
+        return folder, float(*jax.tree.leaves(jaxdec.load_arrays(folder).params))
+
+    pathlib.Path("data.txt").write_text("1\n" * 4)
+    [first], [second] = submit(3), submit(3, SUBMITTED.replace("2.0", "5.0"))
+    folder, result = trained(first)
+    assert (result, trained(second)[1]) == (6, 15)
+    (folder / "summary.json").unlink()  # The job is requeued.
+    shutil.rmtree(folder / "checkpoints" / "2")
+    assert trained(first)[1] == 6
+    assert submit("3  # A comment.") == []
+    assert len(submit(3, SUBMITTED.replace("2.0", "7.0"))) == len(submit(4)) == 1
+
+
+def test_a_job_refuses_a_copy_that_is_untrusted_or_changed():
+    read([{}])
+    [job] = jobs()
+    assert "to execute it, pass --trust_code" in run_job(job.replace("--trust_code", "")).stderr
+    [copy] = pathlib.Path("w/code").iterdir()
+    before = copy.read_text()
+    copy.write_text(before.replace("import jaxdec", "open('executed', 'w')"))
+    done = run_job(job)
+    assert (done.returncode, "is missing or was changed" in done.stderr) == (2, True)
+    assert not os.path.exists("executed")
+    assert jobs() == [job]
+    assert copy.read_text() == before
+
+
+@pytest.mark.parametrize("statement", ["import parts", "__import__('parts')"])
+def test_a_run_of_a_sweep_is_not_trained_alone_with_an_edited_module(statement, own_module):
+    own_module(METHODS.replace("SCALE", "1"))
+    read([{"algorithm.name": "mine"}], statement + TASK)
+    [job] = jobs()
+    own_module(METHODS.replace("SCALE", "2"))
+    done = run_job(re.sub(r"--config=w/\S+", "--config=mine.py", job))
+    assert (done.returncode, "a sweep with other code in parts;" in done.stderr) == (2, True)
+
+
+@pytest.mark.slow
+def test_a_row_leaves_out_a_workdir_that_holds_another_run():
+    def seeds():
+        [row] = workdirs.read([pathlib.Path("w")]).values()
+        return [run.config.seed for run in row if run.summary]
+
+    read([{"seed": 0}, {"seed": 1}])
+    assert [run_job(job).returncode for job in jobs()] == [0, 0]
+    assert seeds() == [0, 1]
+    [folder] = pathlib.Path("w/runs").glob("seed_1*")
+    for name, old, new, reason in [
+        ("config.json", '"dsgd"', '"dmsgd"', "algorithm.name: dmsgd vs. dsgd"),
+        ("config.json", "- shift", "+ shift", "task.source: "),
+        ("modules.json", '"used code": "', '"used code": "0', "used code: "),
+    ]:
+        before = (folder / name).read_text()
+        (folder / name).write_text(before.replace(old, new))
+        with pytest.warns(UserWarning, match=f"another run than the sweep lists, with {reason}"):
+            assert seeds() == [0]
+        (folder / name).write_text(before)
 
 
 @pytest.mark.filterwarnings("ignore:a node of .* spans hosts")

@@ -44,6 +44,8 @@ def call(*words: str) -> Done:
         mock.patch.object(sys, "argv", ["jaxdec", *map(str, words)]),
         mock.patch.object(sys, "path", [*sys.path]),
         mock.patch("jaxdec.config.own_imports.is_command"),
+        mock.patch.object(sys, "meta_path", [*sys.meta_path]),
+        mock.patch.multiple("jaxdec.copied_code", sources={}, paths={}),
         contextlib.redirect_stdout(out),
         contextlib.redirect_stderr(err),
     ):
