@@ -27,7 +27,6 @@ def main(record: str, step_seconds: float, flags: list[str]) -> None:
     from jaxdec import cli
     from jaxdec.engines.peers.outputs import Outputs
     from jaxdec.engines.peers.replica import Replica
-    from jaxdec.loop.identity import probes
     from jaxdec.peers.peer import Peer
 
     spent = collections.defaultdict[str, float](float)
@@ -94,16 +93,12 @@ def main(record: str, step_seconds: float, flags: list[str]) -> None:
     def evaluate(self: Any, step: int) -> None:
         self._context.log.evaluation(step, {"consensus_distance": 0.0, "bytes_sent_per_node": 0})
 
-    def probe(*_: Any) -> dict[str, Any]:
-        return {"values": {}, "finite": True, "random": False, "low_precision": False}
-
     timed(Replica, "train")
     timed(Peer, "wait")
     for owner, name, replacement in [
         (Replica, "_dispatch", step),
         (Outputs, "_evaluate", evaluate),
         (Outputs, "journal", journal),
-        (probes, "probe_loss", probe),
     ]:
         setattr(owner, name, replacement)
     if "WHOLE_LIFE" in os.environ:

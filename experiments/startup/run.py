@@ -20,7 +20,7 @@ import optax
 
 from experiments import study
 from jaxdec import fit
-from jaxdec.loop.identity import fingerprint
+from jaxdec.identity import saved
 
 FOLDER = pathlib.Path(__file__).parent
 ARRAYS = (250, 500, 1000)
@@ -53,13 +53,14 @@ def plain(arrays: int) -> dict[str, float]:
 
 
 def with_fit(arrays: int) -> dict[str, float]:
-    """Times `fit` on two nodes until it asks for its second batch, and the probes within that."""
-    seconds, check = {}, fingerprint.check
+    """Times `fit` on two nodes until it asks for its second batch, and its check of the workdir."""
+    seconds, check = {}, saved.check_unfinished
 
-    def timed_check(*args: Any, **kwargs: Any) -> None:
+    def timed_check(*args: Any, **kwargs: Any) -> Any:
         before = time.process_time()
-        check(*args, **kwargs)
-        seconds["probes"] = time.process_time() - before
+        found = check(*args, **kwargs)
+        seconds["check"] = time.process_time() - before
+        return found
 
     def batches() -> Iterator[np.ndarray]:
         yield BATCH
@@ -69,7 +70,7 @@ def with_fit(arrays: int) -> dict[str, float]:
 
     with (
         tempfile.TemporaryDirectory() as workdir,
-        mock.patch.object(fingerprint, "check", timed_check),
+        mock.patch.object(saved, "check_unfinished", timed_check),
     ):
         params, start = model(arrays), time.process_time()
         fields: Any = dict(nodes=2, batch_size=len(BATCH), workdir=workdir, verbose=False)
@@ -84,10 +85,10 @@ def measure(kind: str, arrays: str) -> dict[str, float]:
 def tables() -> dict[str, str]:
     rows = [
         [f"{line['arrays']:,}", f"{line['plain']:.1f}"]
-        + [f"{line[name]:.1f} ({line[name] / line['plain']:.1f}×)" for name in ("fit", "probes")]
+        + [f"{line[name]:.1f} ({line[name] / line['plain']:.1f}×)" for name in ("fit", "check")]
         for line in study.read_lines(FOLDER)
     ]
-    header = ["arrays", "plain JAX step", "`fit` with a workdir", "of which probes"]
+    header = ["arrays", "plain JAX step", "`fit` with a workdir", "of which the check"]
     return {"seconds": study.markdown(header, rows)}
 
 

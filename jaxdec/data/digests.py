@@ -1,5 +1,6 @@
 """Fingerprints of arrays and data sources, to detect changed data when a run resumes."""
 
+import contextlib
 import hashlib
 from collections.abc import Sequence
 from typing import Any
@@ -9,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdec.data import indexed, streams
-from jaxdec.data.normalize import columns
+from jaxdec.data.normalize import columns, leading_sizes
 
 Digest = str | list[float]
 Description = dict[str, Any]
@@ -62,28 +63,41 @@ def same_digest(before: Digest, now: Digest) -> bool:
     return np.allclose(before, now, rtol=0, atol=_ROUNDING * before[0])
 
 
-def describe(source: Any, memo: dict[Any, Any] | None = None) -> Description:
+def describe(
+    source: Any, memo: dict[Any, Any] | None = None, *, is_cut: bool = False
+) -> Description:
     """Summarizes a data source, so that a resumed run can detect changes to the data.
 
-    The summary holds the source's length and the shapes of an example. Unless it consists of
-    batches, it also holds a fingerprint of the values in each column that is not random.
+    The summary holds the source's length, the shapes of an example, and a fingerprint of the values
+    in each column that is not random. A loader has such fingerprints only if it exposes its
+    `dataset`. Otherwise "batches" is a hash of its first batch, or of all in a list. That also
+    changes with shuffling and augmentation.
 
     Args:
       source: a dataset split with random access, a `Stream` of batches, a list of batches, or None.
       memo: keeps the digests of arrays, for later calls with equal ones.
+      is_cut: whether a list may hold only the first batches of its loader.
     """
     if not source:
         return {"length": 0, "shapes": {}, "digests": {}}
+    if isinstance(source, list):
+        length = None if is_cut else sum(len(jax.tree.leaves(batch)[0]) for batch in source)
+        found = {"length": length, "digests": {}, "batches": _of_examples(source)}
+        return found | {"shapes": _shapes(source[0]), "varies_in_shape": True}
     if isinstance(source, streams.Stream):
-        length = indexed.known_length(source.source)
-    elif isinstance(source, list):
-        length = sum(len(jax.tree.leaves(batch)[0]) for batch in source)
-    else:
-        length = len(source)
+        of_dataset = _of_dataset(source)
+        batches = "those of its dataset" if of_dataset else _of_examples([source.first])
+        found = {"length": indexed.known_length(source.source), "digests": of_dataset}
+        return found | {
+            "batches": batches,
+            "shapes": _shapes(source.first),
+            "varies_in_shape": True,
+        }
     return {
-        "length": length,
-        "shapes": _shapes(sample(source, 1)),
+        "length": len(source),
+        "shapes": _shapes(_first(source)),
         "digests": _digests(source, memo),
+        "varies_in_shape": getattr(source, "varies_in_shape", False),
     }
 
 
@@ -92,17 +106,20 @@ def pooled(parts: Sequence[Description], *, in_order: bool) -> Description:
 
     With `in_order`, the result also depends on the order of the sources.
     """
-    if not (filled := [part for part in parts if part["length"]]):
+    if not (filled := [part for part in parts if part["shapes"]]):
         return describe(None)
     names = [k for k in filled[0]["digests"] if all(k in part["digests"] for part in filled)]
-    return {
-        "length": sum(part["length"] for part in filled),
-        "shapes": filled[0]["shapes"],
-        "digests": {k: _joined([part["digests"][k] for part in filled], in_order) for k in names},
+    lengths = [part["length"] for part in filled]
+    batches = [part["batches"] for part in filled if "batches" in part]
+    return filled[0] | {
+        "length": None if None in lengths else sum(lengths),
+        "digests": {k: joined([x["digests"][k] for x in filled], in_order=in_order) for k in names},
+        "batches": joined(batches, in_order=in_order) if batches else None,
     }
 
 
-def _joined(parts: Sequence[Digest], in_order: bool) -> Digest:
+def joined(parts: Sequence[Digest], *, in_order: bool) -> Digest:
+    """Returns one digest for several. With `in_order`, it also depends on their order."""
     if hashes := [x for x in parts if isinstance(x, str)]:
         return hashlib.sha256("".join(hashes if in_order else sorted(hashes)).encode()).hexdigest()
     numbers = np.array(parts)
@@ -110,20 +127,8 @@ def _joined(parts: Sequence[Digest], in_order: bool) -> Digest:
     return [float(np.linalg.norm(numbers[:, 0])), *(weights * numbers[:, 1:]).sum(0).tolist()]
 
 
-def sample(source: Any, count: int) -> Any:
-    """Returns `count` evenly spaced examples of a data source.
-
-    If the source is a stream or a list of batches, its first batch is returned instead.
-    """
-    if isinstance(source, streams.Stream):
-        return source.first
-    if isinstance(source, list):
-        return source[0]
-    return source.take(np.linspace(0, len(source) - 1, count).astype(int))
-
-
-def changes(name: str, before: Description, now: Description, source: Any) -> list[str]:
-    """Lists how the data `source` has changed, as phrases for an error message.
+def changes(name: str, before: Description, now: Description) -> list[str]:
+    """Lists how a data source has changed, as phrases for an error message.
 
     `before` and `now` are its earlier and current summaries from `describe`. `name` is what the
     phrases call the source.
@@ -133,7 +138,7 @@ def changes(name: str, before: Description, now: Description, source: Any) -> li
         return [f"{name} (columns {', '.join(old) or 'none'}, now {', '.join(new) or 'none'})"]
     if None not in (before["length"], now["length"]) and before["length"] != now["length"]:
         return [f"{name} (length {before['length']}, now {now['length']})"]
-    if old != new and not _varies_in_shape(source):
+    if old != new and not now.get("varies_in_shape"):
         return [
             f"{name}{c} (example shape {old[c]}, now {new[c]})" for c in old if old[c] != new[c]
         ]
@@ -150,17 +155,37 @@ def _digests(source: Any, memo: dict[Any, Any] | None) -> dict[str, Digest]:
     A source that is not in memory may augment its examples at random. Some of them are therefore
     read twice, and the columns that differ are left out.
     """
-    if isinstance(source, streams.Stream | list):
-        return {}
     if isinstance(source, indexed.Arrays):
         return {name: _remembered(x, memo) for name, x in columns(source.tree).items()}
-    size = sum(x.nbytes for x in jax.tree.leaves(sample(source, 1)))
+    size = sum(x.nbytes for x in jax.tree.leaves(_first(source)))
     if isinstance(source, indexed.Indexed) and type(source.source) is list:
         stride = 1 + size * len(source) // indexed.SCANNED_BYTES
         return _of_columns(source.take(np.arange(0, len(source), stride)))
     rows = int(np.clip(_ROWS_BYTES // max(size, 1), _FEWEST_ROWS, _ROWS))
     first, second = (_of_spaced_examples(source, rows) for _ in range(2))
     return {name: x for name, x in first.items() if x == second[name]}
+
+
+def _of_dataset(loader: streams.Stream) -> dict[str, Digest]:
+    """Returns the digests of a loader's `dataset`, if its examples have the batches' columns."""
+    # Only the loader needs to know how to read that object. Without digests, its batches count.
+    with contextlib.suppress(Exception):
+        # A copy is read, so that the loader's workers inherit no open file.
+        dataset = indexed.Indexed(loader.source.dataset, "dataset", has_workers=True)  # type: ignore[attr-defined]
+        if _shapes(_first(dataset)).keys() == _shapes(loader.first).keys():
+            return _digests(dataset, None)
+    return {}
+
+
+def _of_examples(batches: Sequence[Any]) -> str:
+    """Hashes the examples in some batches, whatever their order."""
+    hashes = []
+    for batch in batches:
+        arrays = jax.tree.leaves(batch)
+        has_rows = len(leading_sizes(batch)) == 1  # Unlike a graph with its nodes and edges.
+        for row in zip(*arrays, strict=True) if has_rows else [arrays]:
+            hashes.append(hashlib.sha256(b"".join(x.tobytes() for x in row)).digest())
+    return hashlib.sha256(b"".join(sorted(hashes))).hexdigest()
 
 
 def _remembered(x: np.ndarray, memo: dict[Any, Any] | None) -> Digest:
@@ -188,8 +213,5 @@ def _shapes(batch: Any) -> dict[str, list[int]]:
     return {name: list(x.shape[1:]) for name, x in columns(batch).items()}
 
 
-def _varies_in_shape(source: Any) -> bool:
-    """Returns whether the examples of a data source differ in shape, such as in sequence length."""
-    if isinstance(source, list):
-        return any(_shapes(batch) != _shapes(source[0]) for batch in source)
-    return hasattr(source, "varies_in_shape") and source.varies_in_shape()
+def _first(source: Any) -> Any:
+    return source.take(np.zeros(1, int))

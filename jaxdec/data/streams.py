@@ -14,7 +14,6 @@ from jaxdec.data.dataset import (
 from jaxdec.data.normalize import Normalizer, format_shapes, leading_sizes, named_arrays
 from jaxdec.errors import ConfigError
 
-LOOKAHEAD = 16  # batches that are read to see whether their shapes vary
 MANY_SHAPES = 16  # distinct batch shapes, above which the user is told about compilation
 
 
@@ -38,7 +37,6 @@ class Stream:
         self.source, self._name, self.rows = source, name, rows
         self._normalizer = normalizer or Normalizer()
         self._iterator, self._position = iter(source), 0
-        self._ahead: list[Batch] = []
         self.is_skipping = False  # Whether `after` is reading batches that an earlier run used.
 
     @functools.cached_property
@@ -53,13 +51,6 @@ class Stream:
                 f"batch_size requires {self.rows}; change batch_size or the source's batch size"
             )
         return jax.tree.map(np.copy, first)
-
-    def varies_in_shape(self) -> bool:
-        """Returns whether example shapes vary in the next few batches, without consuming them."""
-        first = abstract_batch(self.first, 1)
-        while len(self._ahead) < LOOKAHEAD and (batch := self._read()) is not None:
-            self._ahead.append(jax.tree.map(np.copy, batch))
-        return any(abstract_batch(batch, 1) != first for batch in self._ahead)
 
     def _read(self) -> Batch | None:
         batch = next(self._iterator, None)
@@ -93,15 +84,14 @@ class Stream:
         shapes = set()
         for step in range(min(start, self._position), steps):
             self._position, self.is_skipping = step + 1, step < start
-            batch: Batch | None = self.first
-            if step:
-                batch = self._ahead.pop(0) if self._ahead else self._read()
+            first = self.first  # It must be read before the others.
+            batch = self._read() if step else first
             if batch is None:
                 raise StreamEndedError(
                     f"{self._name} ended after {step} batches, but steps={steps}; set "
                     f"steps={step}, or use a source that repeats"
                 )
-            structures = {jax.tree.structure(batch), jax.tree.structure(self.first)}
+            structures = {jax.tree.structure(batch), jax.tree.structure(first)}
             if (
                 len(structures) > 1
                 and named_arrays(batch).keys() != named_arrays(self.first).keys()

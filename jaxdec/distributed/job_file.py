@@ -1,6 +1,7 @@
-"""Messages from a job's processes to the job file for Open MPI, which reads their standard error.
+"""What a job file tells its processes, and their messages to the one for Open MPI.
 
-This module does not import JAX, so that the program that restarts a job can use it.
+That job file reads their standard error. This module does not import JAX, so that the program that
+restarts a job can use it.
 """
 
 import json
@@ -12,6 +13,7 @@ from jaxdec.errors import ConfigError, print_error
 # The job file sets this to "once". With MIN_HOSTS, it is one of the two values below.
 VARIABLE = "JAXDEC_JOB_FILE"
 ALL_HOSTS, SOME_HOSTS = "all-hosts", "some-hosts"
+JOB_ID, RESTART_COUNT = "JAXDEC_JOB_ID", "JAXDEC_RESTART_COUNT"  # As Slurm's, for other jobs.
 PREFIX = "jaxdec tells the job file "
 
 
@@ -41,3 +43,17 @@ def check_hosts(*, elastic: bool) -> None:
             "config.elastic=False, so the run waits for all of its hosts; set config.elastic=True "
             "to train on those that answer"
         )
+
+
+def attempt() -> list[str] | None:
+    """Returns the name of this job and the number of its restarts, if something restarts it."""
+    for name, restarts in ((JOB_ID, RESTART_COUNT), ("SLURM_JOB_ID", "SLURM_RESTART_COUNT")):
+        if os.environ.get(name):
+            return [os.environ[name], os.environ.get(restarts, "0")]
+    return None
+
+
+def is_restart_of(earlier: list[str] | None) -> bool:
+    """Returns whether this job has been restarted since `attempt` returned `earlier`."""
+    now = attempt()
+    return earlier is not None and now is not None and earlier[0] == now[0] and earlier != now

@@ -10,7 +10,7 @@ import numpy as np
 
 from jaxdec.errors import TrainingDivergedError, print_warning
 from jaxdec.gossip import feedback
-from jaxdec.loop.identity import probes
+from jaxdec.identity import traces
 from jaxdec.loop.reporting.metrics import MUST_BE_FINITE, failed_nodes, not_finite
 from jaxdec.run.program import Program
 from jaxdec.workdir.array_names import named_leaves
@@ -107,7 +107,7 @@ class Failures:
         more = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
         failure = _Failure(f"the {what} of {failed[0]}{more} is not finite at {when}", step)
         self._pending.append(failure)
-        if "optimizer" not in probes.optimizers(self._program):
+        if "optimizer" not in traces.optimizers(self._program):
             raise self._error()
         for whose in failed:
             self._in_a_row.setdefault(whose, []).append(failure)

@@ -1,14 +1,15 @@
 """Keeps a run's checkpoints, metrics and best model, and finds the state from which it starts."""
 
 import contextlib
+import functools
 import math
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, TypeVar
 
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
+from jaxdec.identity import saved as fingerprint
 from jaxdec.loop import data_order, model_checks, tuning_checks
-from jaxdec.loop.identity import fingerprint
 from jaxdec.loop.reporting import scoring
 from jaxdec.loop.reporting.metrics import read_records
 from jaxdec.loop.results.collect import collect_result
@@ -96,7 +97,8 @@ class Store:
             return
         summary = self._finished_summary(folder)
         if summary is not None:
-            self._check_task(folder, finished=True)
+            self._check_rules(folder, finished=True)
+            fingerprint.check_finished(self.run, folder, self)
             self.run, self.summary = self._with_frozen(folder), summary
             self.records = self.agreed(read_records(folder))
             yield True
@@ -105,7 +107,7 @@ class Store:
         self.on_each_disk(lambda: _make(folder), ConfigError)
         with lock.locked(folder, self.on_each_disk):
             self.on_each_disk(lambda: workdir.create(folder, config), ConfigError)
-            self._check_task_and_scoring(folder)
+            self._record_identity(folder)
             if self.source is None:
                 self._saved_config = self._config_in(folder)
             self.on_each_disk(lambda: workdir.record_size(folder, config), CheckpointError)
@@ -248,24 +250,23 @@ class Store:
         config = self.run.config
         return self.on_each_disk(lambda: workdir.finished_summary(folder, config), ConfigError)
 
-    def _check_task(self, folder: storage.Path, *, finished: bool) -> None:
-        run = self.run
-        run.processes.on_first(
-            lambda: migration.check_rules(run.data, folder, finished=finished), ConfigError
-        )
-        fingerprint.check(run, folder, self, finished=finished)
+    def _check_rules(self, folder: storage.Path, *, finished: bool) -> None:
+        check = functools.partial(migration.check_rules, self.run.data, folder, finished=finished)
+        self.run.processes.on_first(check, ConfigError)
 
-    def _check_task_and_scoring(self, folder: storage.Path) -> None:
-        """Updates fingerprint.json, and marks outdated scores. It needs the former config.json."""
-        path, before = folder / fingerprint.FILE, {}
-        self.on_each_disk(lambda: before.update(workdir.read_or_empty(path)), CheckpointError)
-        self._check_task(folder, finished=False)
+    def _check_unfinished(self, folder: storage.Path) -> tuple[str | None, bool]:
+        self._check_rules(folder, finished=False)
+        return fingerprint.check_unfinished(self.run, folder, self)
 
-        def mark() -> None:
-            differs = fingerprint.scores_differ(before, workdir.read_or_empty(path))
-            scoring.mark(self.run, folder, has_other_task=differs)
+    def _record_identity(self, folder: storage.Path) -> None:
+        """Marks outdated scores, and updates fingerprint.json. It needs the former config.json."""
+        content, has_other_scores = self._check_unfinished(folder)
 
-        self.on_each_disk(mark, CheckpointError)
+        def update() -> None:
+            scoring.mark(self.run, folder, has_other_task=has_other_scores)
+            fingerprint.write(folder, content)
+
+        self.on_each_disk(update, CheckpointError)
 
     def _prepare(self, folder: storage.Path) -> None:
         """Writes what the workdir needs besides its config."""

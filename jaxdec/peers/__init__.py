@@ -12,7 +12,7 @@ import importlib.util
 from jaxdec.errors import ConfigError
 
 # The version of the rules that peers follow. A run of an earlier version continues with this one.
-PROTOCOL = 4
+PROTOCOL = 5
 UNRECORDED_PROTOCOL = 3  # The latest whose runs do not say with which one they began.
 
 

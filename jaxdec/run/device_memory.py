@@ -58,13 +58,9 @@ def _card_beyond_pool() -> int:
 
 def room_for(tree: Any) -> contextlib.AbstractContextManager[Any]:
     """Makes the CPU the default device, if a copy of `tree` would nearly fill the usual one."""
-    return contextlib.nullcontext() if has_room_for(tree) else jax.default_device(host_device())
-
-
-def has_room_for(tree: Any) -> bool:
-    """Returns whether a copy of `tree` would leave some of the device's memory free."""
     free = (limit() or math.inf) - _stats().get("bytes_in_use", 0)
-    return tree_bytes(tree) <= MAX_GPU_FRACTION * max(free, 0)
+    has_room = tree_bytes(tree) <= MAX_GPU_FRACTION * max(free, 0)
+    return contextlib.nullcontext() if has_room else jax.default_device(host_device())
 
 
 def needed(program: Program) -> int:

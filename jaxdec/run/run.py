@@ -31,7 +31,8 @@ class Run:
       rebuild: Builds the same task and optimizer for another config.
       like: A run with the same code and another seed, whose traced functions this one uses.
       draws_plots: Whether the finished run saves plots in its workdir.
-      shared: A memo that runs with the same model and loss fill in for each other, or None.
+      shared: A memo that runs with the same model and loss fill in for each other.
+      is_ongoing: Whether it belongs to a study that has runs left to train.
     """
 
     config: ConfigDict
@@ -41,7 +42,8 @@ class Run:
     rebuild: Callable[..., "Run"]
     like: "Run | None" = dataclasses.field(default=None, repr=False)
     draws_plots: bool = True
-    shared: dict[Any, Any] | None = dataclasses.field(default=None, repr=False)
+    shared: dict[Any, Any] = dataclasses.field(default_factory=dict, repr=False)
+    is_ongoing: bool = False
 
     @property
     def settings(self) -> Settings:

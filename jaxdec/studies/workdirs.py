@@ -12,8 +12,8 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec.config.factories import differences
 from jaxdec.errors import ConfigError, warn
+from jaxdec.identity import saved as fingerprint
 from jaxdec.loop import messages
-from jaxdec.loop.identity import fingerprint
 from jaxdec.loop.reporting.metrics import history_of, read_records
 from jaxdec.migration import sweeps as migration
 from jaxdec.studies import edits, rows, training_loss, tuning

@@ -12,8 +12,8 @@ from jaxdec.config import elastic, factories
 from jaxdec.config.completion import changed, completed, frozen
 from jaxdec.config.task import Task
 from jaxdec.data.shards import Shards
+from jaxdec.identity.processes import built, config_for_workdir
 from jaxdec.loop.callbacks import Callback
-from jaxdec.loop.identity import consistency
 from jaxdec.run.build import build
 from jaxdec.run.optimizer.algorithm import Factory
 from jaxdec.run.processes import JAX_PROCESSES, Processes
@@ -65,7 +65,7 @@ class Experiment:
         Raises:
           ConfigError: The experiment is invalid on some process, or differs between processes.
         """
-        config = consistency.config_for_workdir(completed(self.config), folder, processes)
+        config = config_for_workdir(completed(self.config), folder, processes)
         if config.clock.enabled:
             from jaxdec.engines.simulator.check import checked
 
@@ -95,7 +95,7 @@ class Experiment:
             return run
 
         for_job = functools.partial(elastic.build_for_job, config, processes, make)
-        return consistency.built(elastic.resized(config, processes), for_job, processes)
+        return built(elastic.resized(config, processes), for_job, processes)
 
     def _named_graphs(self) -> tuple[Callable[[int], Any] | None, Sequence[Hashable] | None]:
         """Returns the topology function, if there is one, and the labels that name the nodes."""

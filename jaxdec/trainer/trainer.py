@@ -16,8 +16,8 @@ from jaxdec.console import screen, silenced
 from jaxdec.data.sources import EachNode
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
+from jaxdec.identity.processes import check_same_checkpoint, config_for_workdir
 from jaxdec.loop.callbacks import Callback
-from jaxdec.loop.identity import consistency
 from jaxdec.loop.lifecycle import console_for
 from jaxdec.loop.reporting.metrics import summary_table
 from jaxdec.loop.results.result import Result
@@ -244,7 +244,7 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
       CheckpointError: The checkpoint cannot be read.
     """
     folder = storage.path(folder)
-    consistency.check_same_checkpoint("--workdir", str(folder))
+    check_same_checkpoint("--workdir", str(folder))
     run = frozen.restored(Experiment(config).build(folder=folder), folder)
     config = run.config  # It has the model's revision, and numbers in place of "auto".
     theirs = workdir.num_nodes_of(folder, config, field="--workdir")
@@ -313,7 +313,7 @@ def simulate(config: ConfigDict, folder: storage.PathLike) -> dict[str, Any]:
 
     folder, console = storage.path(folder), screen()
     config = changed(completed(config), clock={"enabled": True})
-    config = check.resolved(consistency.config_for_workdir(config, folder))
+    config = check.resolved(config_for_workdir(config, folder))
     console.print(f"method: {config.clock.method}, on the virtual clock")
     if not config.clock.timing_only:
         return train_and_evaluate(config, folder)

@@ -88,6 +88,26 @@ def params_of(equation: core.JaxprEqn) -> dict[str, Any]:
     return getattr(equation.params.get("_prim"), "params", equation.params)
 
 
+def name_of(equation: core.JaxprEqn) -> str:
+    """Returns the name of an equation's primitive, or of the class of its `hijax` object."""
+    is_object = "_prim" in equation.params
+    return type(equation.params["_prim"]).__name__ if is_object else equation.primitive.name
+
+
+def is_users_hijax(equation: core.JaxprEqn) -> bool:
+    """Returns whether an equation applies a `hijax` object that JAX itself does not define."""
+    kind = type(equation.params.get("_prim"))
+    return is_hijax(equation) and not kind.__module__.startswith("jax.")
+
+
+def scan_counts(equation: core.JaxprEqn) -> tuple[int, int]:
+    """Returns how many operands of a `scan` are fixed, and how many are carried."""
+    if "num_consts" in equation.params:
+        return equation.params["num_consts"], equation.params["num_carry"]
+    fixed, carried, _ = equation.params["ft_in"].unpack()
+    return len(fixed), len(carried)
+
+
 def with_params(equation: core.JaxprEqn, **new: Any) -> core.JaxprEqn:
     """Returns `equation` with new values for some of the parameters that `params_of` lists."""
     if is_hijax(equation):

@@ -7,16 +7,16 @@ import pytest
 
 import jaxdec
 from jaxdec.engines.peers import terms
-from jaxdec.loop.identity import probes
+from jaxdec.identity.record import Identity
 from jaxdec.run.build import build
 
 
 @pytest.mark.slow
-def test_the_loss_matches_a_probe_with_float_images():
+def test_a_peer_joins_and_says_that_its_code_is_not_compared():
     stored = json.loads(pathlib.Path(__file__).with_name("imagenet_terms.json").read_text())
     config = jaxdec.default_config()
     config.update(nodes=2, batch_size=4, data={"name": "imagenet2012"})
     config.model.update(name="cnn", channels=(2, 2, 2, 2, 2), dense=2)
-    found = terms._probe(build(config, abstract=True).program, stored["batch"])[probes.LOSS]
-    assert found["finite"]
-    assert not probes.differing(stored["probes"][probes.LOSS], found, moved=True)
+    first, notes = Identity.from_json(stored.get("identity", {})), []
+    assert not terms._code_changes(build(config, abstract=True), first, notes.append)
+    assert "cannot compare the code" in notes[0]

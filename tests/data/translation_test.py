@@ -274,7 +274,7 @@ def test_a_long_held_out_sentence_lengthens_only_its_own_batch(plain, tmp_path):
     formerly = SentencePairs(data.test.sources, data.test.targets, data.input_shape)
     before, now = digests.describe(formerly) | {"digests": {}}, digests.describe(data.test)
     assert before["shapes"] != now["shapes"]
-    assert not digests.changes("test", before, now, data.test)
+    assert not digests.changes("test", before, now)
 
 
 def test_held_out_batches_have_few_shapes_and_cut_nothing():

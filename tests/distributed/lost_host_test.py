@@ -13,7 +13,7 @@ from rich.console import Console
 
 from jaxdec.distributed import control_sockets, job_file, launchers
 from jaxdec.errors import ConfigError
-from jaxdec.loop.identity import consistency
+from jaxdec.identity import processes as job_processes
 from jaxdec.loop.reporting import metrics
 from tests.support import runs
 from tests.support.loopback_hosts import control_wires, free_port
@@ -126,7 +126,7 @@ def test_a_process_is_blamed_for_an_error_that_the_first_does_not_share(
 def test_an_error_names_its_host_unless_all_have_it(part, values, message, expected, blamed):
     everyone = [{"host": host, part: x} for host, x in zip("abc", values, strict=True)]
     with pytest.raises(ConfigError, match=message):
-        consistency.compare(everyone)
+        job_processes.compare(everyone)
     assert blamed() == expected
 
 

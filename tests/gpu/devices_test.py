@@ -71,12 +71,10 @@ def test_a_run_on_the_cpu_says_so():
 
 
 def test_another_loss_is_refused_without_room_for_more_frozen_weights(tmp_path, monkeypatch):
-    """The loss is not probed on the CPU, which JAX_PLATFORMS=cuda would leave out."""
     model = {"w": jnp.ones(1), "base": jnp.ones(SIZE)}
     monkeypatch.setattr(device_memory, "limit", lambda: 1.5 * model["base"].nbytes)
     options = dict(trainable={"w": True, "base": False}, workdir=tmp_path)
     fit(model, **options)
-    assert "own_frozen" in (tmp_path / "fingerprint.json").read_text()
     fit(model, **options)
     with pytest.raises(ConfigError, match="loss or model"):
         fit(model, target=100.0, **options)

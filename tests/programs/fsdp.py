@@ -61,8 +61,7 @@ def main(folder, engine):
     assert "jit_for_each_node" in dict(sizes)  # The statistics have been recalibrated.
     for name, x in sizes:
         assert x.argument_size_in_bytes + x.temp_size_in_bytes < 0.9 * MODEL_BYTES, name
-    if engine == "spmd":  # The fingerprint's weights are sharded over both hosts.
-        assert dict(sizes)["jit_measure"].argument_size_in_bytes < MODEL_BYTES / 7
+    if engine == "spmd":
         with pytest.raises(ConfigError, match="changed: loss or model"):
             fit(lambda model, x: 2 * loss(model, x))
     expected = Model().weights[0][...] - nnx.grad(loss)(Model(), X).weights[0][...]

@@ -12,7 +12,6 @@ import jaxdec
 from configs import transformer_wmt14
 from jaxdec.config import sharing
 from jaxdec.errors import ConfigError
-from jaxdec.loop.identity import probes
 from jaxdec.models import attention
 from jaxdec.run import device_memory
 from jaxdec.run.build import build
@@ -119,17 +118,6 @@ def test_the_first_process_compiles_the_step_for_every_batch_shape(monkeypatch):
     device_memory.of_steps(run.program, [0, 1])
     assert run.program.batch_shapes > 1
     assert lowered == [(phase, i) for phase in (0, 1) for i in range(run.program.batch_shapes)]
-
-
-def test_probes_may_round_differently_on_the_same_gpu(monkeypatch):
-    def differing(change):
-        old, new = ({"values": {"loss": [x]}, "low_precision": True} for x in (1, 1 + change))
-        return probes.differing(old, new, moved=False)
-
-    assert differing(0.002)
-    Card(monkeypatch)
-    assert not differing(0.002)
-    assert differing(1)
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ CORE = (
     "tests/analysis_",
     "tests/compat/",
     "tests/gossip/",
+    "tests/identity/",
     "tests/nodes_",
     "tests/replicas_",
     "tests/topology/",

@@ -279,7 +279,7 @@ def test_empty_arrays_may_be_frozen_and_are_named_in_an_orbax_export(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_workdir_from_before_assignments_took_effect_resumes(tmp_path):
+def test_a_workdir_from_before_assignments_took_effect_resumes(tmp_path, capsys):
     def fit(assigns, **fields):
         def loss(model, batch):
             if assigns:
@@ -294,8 +294,8 @@ def test_a_workdir_from_before_assignments_took_effect_resumes(tmp_path):
     with pytest.raises(ConfigError, match="holds another experiment"):
         fit(assigns=True)
     saved = json.loads((tmp_path / "fingerprint.json").read_text())
-    del saved["keeps_assignments"]
-    (tmp_path / "fingerprint.json").write_text(json.dumps(saved))
-    with pytest.warns(UserWarning, match="before assignments inside the loss took effect"):
-        model = fit(assigns=True).model
+    former = {name: saved[name] for name in ("nodes", "data", "parameters")}  # As in version 0.2.
+    (tmp_path / "fingerprint.json").write_text(json.dumps(former))
+    model = fit(assigns=True).model
+    assert "cannot compare the code" in capsys.readouterr().err
     np.testing.assert_allclose([model.student[...], model.teacher[...]], [0.19, 0.1], 1e-6)

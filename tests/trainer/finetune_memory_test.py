@@ -16,8 +16,8 @@ from flax import nnx
 
 import jaxdec
 from configs import finetune
+from jaxdec.engines.peers import terms
 from jaxdec.errors import ConfigError
-from jaxdec.loop.identity import probes
 from jaxdec.models import blocks, from_pretrained, publish
 from jaxdec.run import device_memory
 from jaxdec.run.build import build
@@ -220,15 +220,6 @@ def test_a_device_holds_the_frozen_weights_once(lift, is_changed, tmp_path):
     assert set(counts) == {1}
 
 
-def test_running_out_of_memory_in_a_probe_is_an_error():
-    def probe(message):
-        raise jax.errors.JaxRuntimeError(message)
-
-    assert "INVALID" in probes.attempt(probe, "INVALID_ARGUMENT")["error"]
-    with pytest.raises(ConfigError, match=r"ran out of memory .*allocating 9 bytes"):
-        probes.attempt(probe, "RESOURCE_EXHAUSTED: Out of memory allocating 9 bytes")
-
-
 @pytest.mark.parametrize("options", [{"dtype": "bfloat16"}, {"scan_layers": False}])
 def test_adapters_are_merged_onto_the_rounded_or_the_original_weights(options, capsys):
     model = from_pretrained(tiny_llama.folder(), lora_rank=1, quantize="nf4", **options)
@@ -261,14 +252,18 @@ def test_a_copy_that_does_not_fit_goes_to_the_cpu(used, device, monkeypatch):
         assert jax.config.jax_default_device == (device and devices[device][0])
 
 
-def test_peers_that_compute_in_different_dtypes_agree(fields):
-    def probe(dtype):
-        run = build(configured(fields | {"model.dtype": dtype, "data.context": 32}), abstract=True)
-        return probes.probe_loss(
-            run.program.objective, run.program.abstract_batch(), probes.synthetic_batch(run.program)
+def test_peers_may_differ_in_their_dtypes_and_lengths_but_not_in_their_loss(fields):
+    def peer(**own):
+        return build(
+            configured(fields | {"model.dtype": "float32", "data.context": 32} | own), abstract=True
         )
 
-    assert not probes.differing(probe("float32"), probe("bfloat16"), moved=True)
+    first, notes = terms._first_identity(peer()), []
+    assert not terms._code_changes(peer(**{"data.context": 16}), first, notes.append)
+    assert not notes
+    assert not terms._code_changes(peer(**{"model.dtype": "bfloat16"}), first, notes.append)
+    assert "cannot compare the loss or model" in notes[0]
+    assert terms._code_changes(peer(label_smoothing=0.1), first, notes.append)
 
 
 def test_the_dtype_auto_is_that_of_the_devices_to_compile_for(fields, monkeypatch):

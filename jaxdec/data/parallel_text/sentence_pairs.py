@@ -105,9 +105,7 @@ class HeldOutPairs(SentencePairs):
     Their length is doubled until they fit, so that few shapes have to be compiled.
     """
 
-    def varies_in_shape(self) -> bool:
-        """Like `Stream.varies_in_shape`, so that a resumed run does not compare the padding."""
-        return True
+    varies_in_shape = True  # A resumed run does not compare the padding.
 
     def take(
         self,

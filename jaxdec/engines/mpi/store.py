@@ -98,9 +98,8 @@ class MpiStore(Store):
         is_mean = is_shared and saved.nodes != settings.nodes and settings.restore_rule == "mean"
         return stored.StoredState(folder, saved.step) if is_mean else saved
 
-    def _check_task(self, folder: storage.Path, *, finished: bool) -> None:
-        if finished or not self._is_recovering:
-            super()._check_task(folder, finished=finished)
+    def _check_unfinished(self, folder: storage.Path) -> tuple[str | None, bool]:
+        return (None, False) if self._is_recovering else super()._check_unfinished(folder)
 
     def _prepare(self, folder: storage.Path) -> None:
         self.on_each_disk(lambda: frozen.save(self.run.program, folder), CheckpointError)

@@ -5,6 +5,7 @@ Usage: python -m jaxdec.tools.launch.restarts MIN_HOSTS MAX_HOSTS PER_HOST JOB_F
 
 import collections
 import contextlib
+import itertools
 import math
 import os
 import pathlib
@@ -14,10 +15,12 @@ import subprocess
 import sys
 import tempfile
 import time
+import uuid
 from collections.abc import Collection, Sequence
 from concurrent import futures
 from typing import NamedTuple
 
+from jaxdec.distributed import job_file
 from jaxdec.errors import EXIT_CODES, RETRY, ConfigError, DataError, print_error
 from jaxdec.files.text import read
 from jaxdec.tools.launch.attempt import Attempt
@@ -207,7 +210,9 @@ class Job:
             if reply.is_malformed:
                 print_error(f"error: {reply.problem} in {self._hosts.path}; correct or remove it")
                 return INVALID
+        os.environ[job_file.JOB_ID], restarts = uuid.uuid4().hex, itertools.count()
         while hosts := self._wait_for_hosts():
+            os.environ[job_file.RESTART_COUNT] = str(next(restarts))
             attempt = self._run_on(hosts)
             if attempt.code == 0:
                 say("the job has finished")

@@ -14,7 +14,7 @@ import pytest
 
 import jaxdec
 from jaxdec.errors import ConfigError
-from jaxdec.loop.identity import consistency
+from jaxdec.identity.processes import built
 from jaxdec.run.build import build
 from jaxdec.run.optimizer.own_optimizer import own_algorithm
 from jaxdec.run.processes import Processes
@@ -59,7 +59,7 @@ def _say(processes, *, slope=(), train=None, test=None, loss=_loss, tx=None, **f
     own = None
     if tx is not None:
         config.algorithm.name, own = own_algorithm(tx)
-    return consistency.built(config, lambda: build(config, task, own), processes)
+    return built(config, lambda: build(config, task, own), processes)
 
 
 @pytest.mark.parametrize(
@@ -143,7 +143,7 @@ class Threaded(Processes):
     ("other", "named"),
     [
         ({}, None),
-        ({"loss": lambda line, batch: _loss(line, batch) / 3 * 3}, None),
+        ({"loss": jax.jit(_loss)}, None),
         ({"loss": lambda line, batch: _loss(line, {"x": batch["x"] + 1})}, "loss or model"),
         (
             {"loss": lambda line, batch: _loss(optax.scale_gradient(line, 2), batch)},
@@ -164,8 +164,8 @@ def test_all_refuse_another_loss_or_optimizer(other, named):
     with ThreadPoolExecutor(2) as pool:
         for each in [pool.submit(process, rank) for rank in range(2)]:
             error = each.exception()
-            assert f"process 1 differ in the {named};" in str(error) if named else error is None
-        assert len(sent) == (4 if other else 2)  # Equal code is not run.
+            assert f"process 1 differ in the {named} (" in str(error) if named else error is None
+        assert len(sent) == 2
         if named:
             list(pool.map(lambda rank: process(rank, check_workdir=False), range(2)))
     assert "7654321" not in "".join(sent)

@@ -24,8 +24,8 @@ from jaxdec.config.saved_fields import dotted
 from jaxdec.data import sources
 from jaxdec.data.dataset import ArrayExamples, EvenlySpaced
 from jaxdec.distributed import job_file
-from jaxdec.errors import ConfigError, first_few
-from jaxdec.loop.identity import probes
+from jaxdec.errors import ConfigError, first_few, print_warning
+from jaxdec.identity import record
 from jaxdec.migration import runs as migration
 from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.run import Run
@@ -69,47 +69,14 @@ def built(config: ConfigDict, make: Callable[[], Run], processes: Processes = JA
             )
         run = make()
         report["built"] = _describe_run(run)
-        # The config does not describe the user's task.
-        if run.settings.model_name is None and run.settings.check_workdir:
-            report["programs"] = probes.program_digests(run.program)
+        if run.settings.check_workdir:
+            report["identity"] = vars(record.of_code(run, record.Identity(), own_tests=False))
     except ConfigError as error:
         report["error"] = str(error)
     everyone = [json.loads(each) for each in processes.gather(json.dumps(report))]
-
-    def check() -> list[str]:
-        """Returns the names of the programs whose code differs."""
-        compare(everyone)
-        programs = [each.get("programs", {}) for each in everyone]
-        return [name for name, own in programs[0].items() if any(x[name] != own for x in programs)]
-
-    suspects = processes.on_first(check, ConfigError)
+    processes.on_first(lambda: compare(everyone), ConfigError)
     assert run is not None
-    if suspects:
-        shards = min(run.program.model_shards, jax.local_device_count())
-        batch = run.program.abstract_batch(), probes.synthetic_batch(run.program)
-        taken = probes.take(run.program, *batch, shards, skip=report["programs"].keys() - suspects)
-        outputs = processes.gather(json.dumps([taken, probes.hardware(run.program)]))
-        processes.on_first(lambda: _compare_probes(list(map(json.loads, outputs))), ConfigError)
     return run
-
-
-def _compare_probes(everyone: Sequence[Any]) -> None:
-    """Raises `ConfigError` if outputs differ, given the probes and hardware of each process."""
-    ours, hardware = everyone[0]
-    others: dict[str, list[int]] = {name: [] for name in ours}
-    for process, (theirs, their_hardware) in enumerate(everyone[1:], 1):
-        for name, found in probes.compare(ours, theirs, hardware != their_hardware).items():
-            # The code differs, and only finite outputs can show that the results do not.
-            if found.change or not all(found.finite):
-                others[name].append(process)
-    if blamed := sorted(set().union(*others.values())):
-        job_file.tell(blamed=blamed)
-        names = " and the ".join(name for name, each in others.items() if each)
-        raise ConfigError(
-            f"process 0 and process {first_few(blamed, SHOWN)} differ in the {names}; start the "
-            "same version of your code on every host, or if you intend this, set "
-            "config.check_workdir=False"
-        )
 
 
 def config_for_workdir(
@@ -155,6 +122,22 @@ def compare(everyone: Sequence[dict[str, Any]]) -> None:
         where = f"{_named(everyone, failed[0])}: " if len(set(errors)) > 1 else ""
         raise ConfigError(f"{where}{errors[failed[0]]}")
     _compare_part(everyone, "built")
+    if "identity" in everyone[0]:
+        _compare_code([record.Identity.from_json(each["identity"]) for each in everyone])
+
+
+def _compare_code(everyone: Sequence[record.Identity]) -> None:
+    unlike = [record.differences(everyone[0], x) if x != everyone[0] else [] for x in everyone]
+    if blamed := [i for i, found in enumerate(unlike) if any(x.is_known for x in found)]:
+        job_file.tell(blamed=blamed)
+        first = next(x for x in unlike[blamed[0]] if x.is_known)
+        raise ConfigError(
+            f"process 0 and process {first_few(blamed, SHOWN)} differ in the {first.text}; start "
+            "the same version of your code on every host, or if you intend this, set "
+            "config.check_workdir=False"
+        )
+    if found := next(filter(None, unlike), None):
+        print_warning(f"jaxdec cannot compare the {found[0].text} between the processes")
 
 
 def _compare_part(everyone: Sequence[dict[str, Any]], part: str) -> None:

@@ -1,0 +1,287 @@
+"""The record of what a run trains, beyond its config, and the differences between two records."""
+
+import dataclasses
+import functools
+import importlib.metadata
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any, Literal, NamedTuple
+
+import jax
+import numpy as np
+
+import jaxdec
+from jaxdec import topology
+from jaxdec.config.settings import Settings
+from jaxdec.data import digests, sources
+from jaxdec.identity import descriptions, traces, weights
+from jaxdec.identity.descriptions import Description
+from jaxdec.run.program import Program
+from jaxdec.run.run import Run
+from jaxdec.topology import blocks
+
+Part = Literal["training", "frozen", "test data", "evaluation", "metrics", "weights"]
+Code = dict[Part, dict[str, Description]]
+
+_version = functools.cache(importlib.metadata.version)
+
+
+@dataclasses.dataclass(frozen=True)
+class Identity:
+    """What a run trains, as JSON values. Nothing in it is a value of the data.
+
+    Attributes:
+      code: The description of each of the user's functions, or None if an earlier version of jaxdec
+        has left none.
+      environment: The versions and the device, with which the same code may have another jaxpr.
+      source: A digest of the config file and the modules that hold the code, if there are any.
+      nodes: The number of nodes.
+      graphs: Digests of the graphs that the user's function has returned.
+      data: The summary of each dataset, by a name such as "train", "train(3)" or "test".
+      own_tests: The summary of each test set of which every node has its own part, if known.
+      parameters: The shapes of the trained parameters.
+      initial: A digest of the initial weights, or one for each node that has its own.
+      frozen: A digest of the frozen weights.
+    """
+
+    code: Code | None = None
+    environment: list[Any] | None = None
+    source: str | None = None
+    nodes: int | None = None
+    graphs: list[digests.Digest] | None = None
+    data: dict[str, digests.Description] = dataclasses.field(default_factory=dict)
+    own_tests: dict[str, digests.Description] | None = None
+    parameters: list[list[int]] | None = None
+    initial: dict[str, digests.Digest] = dataclasses.field(default_factory=dict)
+    frozen: digests.Digest | None = None
+
+    @classmethod
+    def from_json(cls, fields: Mapping[str, Any]) -> "Identity":
+        """Returns the record among `fields`."""
+        return cls(**{x.name: fields[x.name] for x in dataclasses.fields(cls) if x.name in fields})
+
+    @property
+    def batch_shapes(self) -> traces.Shapes | None:
+        """The shapes of the batch for which the loss was traced."""
+        return (self.code or {}).get("training", {}).get(traces.LOSS, {}).get("inputs")
+
+    def with_weights_of(self, other: "Identity") -> "Identity":
+        """Returns a copy that has the initial and frozen weights of `other`."""
+        code = {part: x for part, x in (self.code or {}).items() if part != "weights"}
+        code |= {part: x for part, x in (other.code or {}).items() if part == "weights"}
+        return dataclasses.replace(self, code=code, initial=other.initial, frozen=other.frozen)
+
+
+class Difference(NamedTuple):
+    """One way in which two records differ, or with `is_known=False` may differ."""
+
+    part: Part
+    text: str
+    is_known: bool = True
+
+
+def is_needed(run: Run) -> bool:
+    """Returns whether a run has parts that its config does not describe."""
+    settings = run.settings
+    return bool(not settings.model_name or traces.optimizers(run.program) or graphs_of(settings))
+
+
+def environment(program: Program) -> list[Any]:
+    """Returns `Identity.environment`."""
+    versions = [jaxdec.__version__, *map(_version, ("jax", "flax", "optax"))]
+    model = program.settings.config.model  # A task may read these fields, and a resume change them.
+    return [*versions, program.placement.device.device_kind, model.remat, model.flash_attention]
+
+
+def of_code(run: Run, like: Identity, *, own_tests: bool = True) -> Identity:
+    """Returns the record of a run's code, traced at the batch shapes of `like` where possible.
+
+    With `own_tests=False`, it does not depend on the test sets of this process's nodes.
+    """
+    code: Code = {"training": traces.of_optimizers(run.program)}
+    if run.settings.model_name is None:
+        trained, metrics = traces.of_training(run.program, like.batch_shapes, run.shared)
+        code = {
+            "training": {traces.LOSS: trained} | code["training"],
+            "metrics": {"training metrics": metrics},
+            "evaluation": _evaluations(run, (like.code or {}).get("evaluation", {}), own_tests),
+        }
+    return Identity(code, environment(run.program))
+
+
+def of_run(run: Run, like: Identity) -> Identity:
+    """Returns a run's whole record on the first process. All processes must call this."""
+    settings, model, found = run.settings, run.program.model, Identity()
+    if run.processes.is_first:
+        found = of_code(run, like)
+    if settings.model_name is None:
+        own = {k: _summary(run, x) for k, x in run.data.named_sources().items()}
+        everyone = map(json.loads, run.processes.gather(json.dumps(own)))
+        found = dataclasses.replace(
+            found,
+            data={name: x for each in everyone for name, x in each.items()},
+            own_tests=_own_tests(run),
+            parameters=[list(x.shape) for x in jax.tree.leaves(model.params)],
+        )
+    if settings.model_name is None and settings.restore is None:  # That brings its own weights.
+        initial, frozen = weights.of_model(run.program)
+        found = dataclasses.replace(found, initial=initial, frozen=frozen)
+        if model.initialize and found.code is not None:
+            found.code["weights"] = {"initial weights": traces.of_initializer(model.initialize)}
+    source = None
+    return dataclasses.replace(
+        found, source=source, nodes=settings.nodes, graphs=graphs_of(settings)
+    )
+
+
+def graphs_of(settings: Settings) -> list[digests.Digest] | None:
+    """Returns digests of a run's graphs, if a function of the user's has made them."""
+    if settings.graphs is not None:
+        return [settings.graphs.digest()]
+    names = {settings.config.topology.name, settings.config.topology.outer}
+    if not names & (topology.NAMES.keys() - topology.BUILTIN):
+        return None
+    graph = settings.topology
+    edges = np.hstack([blocks.edges(graph, phase) for phase in graph.distinct_phases])
+    links = np.append(edges[:2].astype(int), list(map(graph.phase, range(graph.period))))
+    return [digests.digest(links), digests.digest(edges[2])]
+
+
+def differences(old: Identity, new: Identity, *, may_swap: bool = False) -> list[Difference]:
+    """Lists how two records differ. One that is empty says that they are the same experiment.
+
+    `may_swap` lets a node have the former data of another, as happens if hosts with their own data
+    return in another order.
+    """
+    found = list(_of_data(old, new, may_swap))
+    if None not in (old.parameters, new.parameters) and old.parameters != new.parameters:
+        found.append(Difference("training", "model (the shapes of its trained parameters)"))
+    graphs = zip(old.graphs or (), new.graphs or (), strict=False)
+    if old.nodes == new.nodes and not all(digests.same_digest(*pair) for pair in graphs):
+        found.append(Difference("training", "topology (the graphs that it returns)"))
+    has_same_source = new.source is not None and old.source == new.source
+    found += (x for x in _of_code(old, new) if x.is_known or not has_same_source)
+    return [*found, *_of_weights(old, new)]
+
+
+def _of_code(old: Identity, new: Identity) -> Iterator[Difference]:
+    if old.code is None or new.code is None:
+        yield Difference(
+            "training", "code (the run has no description of it, as before jaxdec 0.12)", False
+        )
+        return
+    for part in dict.fromkeys([*new.code, *old.code]):
+        before, now = old.code.get(part, {}), new.code.get(part, {})
+        for name in dict.fromkeys([*now, *before]):
+            if name not in before or name not in now:
+                # Only a sharded run has an initializer, in place of its weights.
+                reason = "the sharding differs" if part == "weights" else "added or removed"
+                yield Difference(part, f"{name} ({reason})", part != "weights")
+            elif before[name].get("inputs") != now[name].get("inputs"):
+                yield Difference(part, f"{name} (it needs other shapes now)", False)
+            elif change := descriptions.change(before[name], now[name]):
+                yield _unless_moved(old, new, part, name, change)
+            elif reason := now[name].get("unknown") or before[name].get("unknown"):
+                yield Difference(part, f"{name} ({reason})", False)
+
+
+def _of_weights(old: Identity, new: Identity) -> Iterator[Difference]:
+    if old.frozen and new.frozen and not digests.same_digest(old.frozen, new.frozen):
+        yield _unless_moved(old, new, "frozen", "model", "its frozen weights")
+    is_comparable = ("weights" in (old.code or {})) == ("weights" in (new.code or {}))
+    names = old.initial.keys() & new.initial.keys() if is_comparable else ()
+    if not all(digests.same_digest(old.initial[name], new.initial[name]) for name in names):
+        yield _unless_moved(old, new, "weights", "initial weights", "their values")
+
+
+def _unless_moved(old: Identity, new: Identity, part: Part, name: str, change: str) -> Difference:
+    """Returns a difference that is known only if the environment cannot have caused it."""
+    if old.environment == new.environment:
+        return Difference(part, f"{name} ({change})")
+    return Difference(
+        part, f"{name} ({change}, along with a package's version or the device)", False
+    )
+
+
+def _of_data(old: Identity, new: Identity, may_swap: bool) -> Iterator[Difference]:
+    if not (old.data and new.data):
+        return
+    if ("train" in old.data) != ("train" in new.data):
+        yield Difference(
+            "training", f"train ({'now' if 'train' in old.data else 'no longer'} each_node)"
+        )
+    before, now = dict(old.data), dict(new.data)
+    is_resized = old.nodes != new.nodes
+    if old.own_tests is not None and new.own_tests is not None and not is_resized:
+        before |= {f"the nodes' own {name}": x for name, x in old.own_tests.items()}
+        now |= {f"the nodes' own {name}": x for name, x in new.own_tests.items()}
+    of_nodes = [x for name, x in before.items() if name.startswith("train(")]
+    for name in dict.fromkeys([*now, *before]):
+        part: Part = "training" if name.startswith("train") else "test data"
+        if name not in before or name not in now:
+            yield from [Difference(part, f"{name} (added or removed)")] * (part != "training")
+            continue
+        is_own, former = name.startswith("train("), before[name]
+        if is_resized and is_own:  # The data has been divided anew.
+            former = now[name] | {"shapes": former["shapes"]}
+        elif is_resized and "batches" in now[name]:  # The batch size may have been rounded.
+            former = former | {"length": None}
+        compare = functools.partial(_of_dataset, part, name, now[name], old.code is not None)
+        found = compare(former)
+        if found and may_swap and is_own:  # The mildest of the comparisons counts.
+            found = min(map(compare, of_nodes), key=lambda x: [y.is_known for y in x])
+        yield from found
+
+
+def _of_dataset(
+    part: Part, name: str, now: digests.Description, has_batches: bool, before: digests.Description
+) -> list[Difference]:
+    if changes := digests.changes(name, before, now):
+        return [Difference(part, each) for each in changes]
+    if has_batches and before.get("batches") != now.get("batches"):
+        return [Difference(part, f"{name} (the loader gives other batches)", False)]
+    return []
+
+
+def _evaluations(
+    run: Run, former: Mapping[str, Description], own_tests: bool
+) -> dict[str, Description]:
+    """Describes the loss on the columns of each test set, or without any on those of training."""
+    program, dataset = run.program, run.data.dataset
+    assert isinstance(dataset, sources.UserData)
+    tests: dict[str, Any] = dict(dataset.test_sets)
+    for name in dataset.own_test_sets if own_tests else ():
+        tests[name] = next(
+            filter(None, (dataset.test_of(name, i) for i in program.own_nodes)), None
+        )
+    found = {}
+    for name, test in tests.items():
+        label = f"evaluation of {sources.label_of_test(name)}"
+        shapes = former.get(label, {}).get("inputs")
+        found[label] = traces.of_evaluation(program, test, shapes, run.shared)
+    if not tests:
+        shapes = former.get("evaluation", {}).get("inputs")
+        described = traces.of_evaluation(program, None, shapes, run.shared)
+        found = {"evaluation": described} if "operations" in described else {}
+    if run.task.scores is not None:
+        found["scores"] = {"unknown": "it is not traced"}
+    return found
+
+
+def _summary(run: Run, source: Any) -> digests.Description:
+    return digests.describe(source, run.shared, is_cut=run.settings.eval_examples is not None)
+
+
+def _own_tests(run: Run) -> dict[str, digests.Description]:
+    """Summarizes each test set of which every node has its own part. All processes call it."""
+    dataset, nodes, found = run.data.dataset, run.data.own_nodes, {}
+    assert isinstance(dataset, sources.UserData)
+    in_order = run.settings.traits.is_one_program  # Hosts with their own data may swap places.
+    for name in dataset.own_test_sets:
+        own = [(node, _summary(run, dataset.test_of(name, node))) for node in nodes]
+        everyone = map(json.loads, run.processes.gather(json.dumps(own)))
+        parts = dict(part for each in everyone for part in each)
+        found[sources.label_of_test(name)] = digests.pooled(
+            [parts[i] for i in sorted(parts)], in_order=in_order
+        )
+    return found

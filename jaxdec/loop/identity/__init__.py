@@ -1,1 +1,0 @@
-"""Checks that all processes, and all starts of a run, train the same thing."""
