@@ -576,8 +576,8 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "check_workdir": (
         True,
-        "Reject a workdir that was trained with a different model, loss, optimizer or data. Also "
-        "reject processes whose loss or optimizer differs, and a new peer of a finished run.",
+        "Refuse a workdir with another model, loss, optimizer or data, processes whose loss or "
+        "optimizer differs, and a new peer of a finished run. False is never saved in the workdir.",
     ),
     "restore": (
         str,

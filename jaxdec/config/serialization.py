@@ -42,6 +42,7 @@ Fields = dict[str, Any]
 # These follow from the machine or the workdir, so a run does not keep them when it is resumed,
 # compared or loaded.
 _UNSET: Fields = {"data.workers": None}
+_NOT_SAVED: Fields = {"check_workdir": True}  # Another value applies only to its own command.
 
 # The subfolder of each dataset in the data directory.
 _FOLDERS = {
@@ -66,7 +67,7 @@ def to_json(config: ConfigDict) -> Fields:
     values = dotted(config.to_dict())
     tuples = [name for name in own if isinstance(values.get(name), tuple)]
     record = {"format": FORMAT, "version": jaxdec.__version__, "own_fields": own, "tuples": tuples}
-    return fields | {RECORD: record | {"files": digests(fields)}}
+    return fields | _NOT_SAVED | {RECORD: record | {"files": digests(fields)}}
 
 
 def to_config(saved: Fields, folder: storage.Path | None = None) -> ConfigDict:
@@ -141,7 +142,7 @@ def read(saved: Fields, folder: storage.Path | None = None) -> Fields:
     if fields["task.file"] not in (None, task.OBJECTS) and fields["task.source"] is None:
         # A run would execute that file without asking for trust.
         raise ValueError(f"its config has task.file={fields['task.file']!r} but lacks task.source")
-    return unflatten_dict(fields | _UNSET, sep=".")
+    return unflatten_dict(fields | _UNSET | _NOT_SAVED, sep=".")
 
 
 def fields_of(config: ConfigDict) -> Fields:

@@ -26,7 +26,6 @@ from jaxdec.data.dataset import ArrayExamples, EvenlySpaced
 from jaxdec.distributed import job_file
 from jaxdec.errors import ConfigError, first_few, print_warning
 from jaxdec.identity import record
-from jaxdec.migration import runs as migration
 from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.run import Run
 from jaxdec.workdir import stored, workdir
@@ -82,15 +81,8 @@ def built(config: ConfigDict, make: Callable[[], Run], processes: Processes = JA
 def config_for_workdir(
     config: ConfigDict, folder: storage.Path | None, processes: Processes = JAX_PROCESSES
 ) -> ConfigDict:
-    """Returns a config with what a workdir's run has settled. All processes must call this.
-
-    The user's own fields stay theirs, and what was left open keeps the value that the run chose.
-    """
-    if folder is None:
-        return config
-    config = migration.with_own_fields(config, folder, processes)
-    config = migration.with_simulated_method(config, folder)
-    if not automatic.is_open(config):
+    """Fills in what a config leaves open as a workdir's run chose it. All processes call this."""
+    if folder is None or not automatic.is_open(config):
         return config
 
     def read() -> dict[str, Any] | None:

@@ -12,9 +12,10 @@ import numpy as np
 
 import jaxdec
 from jaxdec import topology
+from jaxdec.config import task
 from jaxdec.config.settings import Settings
 from jaxdec.data import digests, sources
-from jaxdec.identity import descriptions, traces, weights
+from jaxdec.identity import descriptions, own_modules, traces, weights
 from jaxdec.identity.descriptions import Description
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
@@ -34,7 +35,7 @@ class Identity:
       code: The description of each of the user's functions, or None if an earlier version of jaxdec
         has left none.
       environment: The versions and the device, with which the same code may have another jaxpr.
-      source: A digest of the config file and the modules that hold the code, if there are any.
+      source: Digests of the config file and its modules, if these hold all the code.
       nodes: The number of nodes.
       graphs: Digests of the graphs that the user's function has returned.
       data: The summary of each dataset, by a name such as "train", "train(3)" or "test".
@@ -46,7 +47,7 @@ class Identity:
 
     code: Code | None = None
     environment: list[Any] | None = None
-    source: str | None = None
+    source: dict[str, str | None] = dataclasses.field(default_factory=dict)
     nodes: int | None = None
     graphs: list[digests.Digest] | None = None
     data: dict[str, digests.Description] = dataclasses.field(default_factory=dict)
@@ -128,10 +129,9 @@ def of_run(run: Run, like: Identity) -> Identity:
         found = dataclasses.replace(found, initial=initial, frozen=frozen)
         if model.initialize and found.code is not None:
             found.code["weights"] = {"initial weights": traces.of_initializer(model.initialize)}
-    source = None
-    return dataclasses.replace(
-        found, source=source, nodes=settings.nodes, graphs=graphs_of(settings)
-    )
+    if run.config.task.source is not None and run.config.task.file != task.OBJECTS:
+        found = dataclasses.replace(found, source=own_modules.Code().digests(run.config))
+    return dataclasses.replace(found, nodes=settings.nodes, graphs=graphs_of(settings))
 
 
 def graphs_of(settings: Settings) -> list[digests.Digest] | None:
@@ -159,9 +159,13 @@ def differences(old: Identity, new: Identity, *, may_swap: bool = False) -> list
     graphs = zip(old.graphs or (), new.graphs or (), strict=False)
     if old.nodes == new.nodes and not all(digests.same_digest(*pair) for pair in graphs):
         found.append(Difference("training", "topology (the graphs that it returns)"))
-    has_same_source = new.source is not None and old.source == new.source
-    found += (x for x in _of_code(old, new) if x.is_known or not has_same_source)
+    found += (x for x in _of_code(old, new) if x.is_known or not _has_same_source(old, new))
     return [*found, *_of_weights(old, new)]
+
+
+def _has_same_source(old: Identity, new: Identity) -> bool:
+    is_known = old.source.get(own_modules.USED) is not None and own_modules.USED in new.source
+    return is_known and all(old.source.get(name, x) == x for name, x in new.source.items())
 
 
 def _of_code(old: Identity, new: Identity) -> Iterator[Difference]:

@@ -11,9 +11,11 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from jaxdec import storage
+from jaxdec.config.settings import Settings
 from jaxdec.distributed import job_file
 from jaxdec.errors import CheckpointError, ConfigError, first_few, print_warning
 from jaxdec.identity import record
+from jaxdec.identity.own_modules import Code
 from jaxdec.identity.record import Difference, Identity
 from jaxdec.migration import runs as migration
 from jaxdec.models.adapters.flax_linen import LinenAdapter
@@ -104,6 +106,14 @@ def check_unfinished(run: Run, folder: storage.Path, store: _Disks) -> tuple[str
     return run.processes.on_first(decide, ConfigError)
 
 
+def check_graphs(settings: Settings, folder: storage.Path) -> None:
+    """Refuses a workdir whose run had other graphs. Unlike the other checks, it needs no model."""
+    old = Identity.from_json(workdir.read_or_empty(folder / FILE))
+    if settings.check_workdir and old.code is not None:
+        new = dataclasses.replace(old, nodes=settings.nodes, graphs=record.graphs_of(settings))
+        _refuse(folder, [x for x in record.differences(old, new) if x.is_known])
+
+
 def write(folder: storage.Path, content: str | None) -> None:
     """Writes fingerprint.json, unless `content` is None."""
     if content is not None and workdir.read_if_exists(folder / FILE) != content.encode():
@@ -123,7 +133,11 @@ def _comparison(
     def compare() -> tuple[Identity, Identity, list[Difference]]:
         if saved is None:
             return new, new, []
-        old = Identity.from_json(migration.fingerprint(saved, vars(new), run.program, folder))
+        old = Identity.from_json(saved)
+        if old.code is None:
+            old = Identity.from_json(migration.fingerprint(saved, vars(new), run.program))
+        if old.code is None and new.source and migration.predates_descriptions(folder):
+            old = dataclasses.replace(old, source=Code().saved_digests(run.config, folder))
         return old, new, record.differences(old, new, may_swap=has_many_disks)
 
     return compare

@@ -11,9 +11,9 @@ from ml_collections import ConfigDict
 
 from jaxdec.config import syntax, task
 from jaxdec.config.completion import completed
+from jaxdec.identity import own_modules
+from jaxdec.identity.own_modules import Code
 from jaxdec.migration import digests as migration
-from jaxdec.studies import own_modules
-from jaxdec.studies.own_modules import Code
 
 # By absolute path, the "digest" of each file. A module also has its "module" name, or "is_hidden"
 # if no import statement names it.

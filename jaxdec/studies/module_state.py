@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxdec.studies import own_modules
+from jaxdec.identity import own_modules
 from jaxdec.xla import internals
 
 # A setting is fewer than DEPTH references away from a module, in collections of at most SIZE items.

@@ -18,11 +18,12 @@ from jaxdec import storage
 from jaxdec.config import trust
 from jaxdec.console import screen, silenced
 from jaxdec.errors import ConfigError
+from jaxdec.identity import own_modules
 from jaxdec.loop import batched
 from jaxdec.loop.run_context import keep_compiled
 from jaxdec.run.processes import JAX_PROCESSES
 from jaxdec.run.program import Program
-from jaxdec.studies import own_modules, rows, trials
+from jaxdec.studies import rows, trials
 from jaxdec.trainer.experiment import Experiment
 
 
@@ -35,6 +36,7 @@ class Request:
       row: Its key, overrides and workdir.
       code: The user's modules as the command found them.
       is_scored: Whether a learning rate will be chosen by its mean model's training loss.
+      is_ongoing: Whether the sweep has runs left to train.
       changed: The user's modules that have changed since the run began, once it has started.
     """
 
@@ -42,6 +44,7 @@ class Request:
     row: rows.Row
     code: own_modules.Code
     is_scored: bool = False
+    is_ongoing: bool = False
     changed: Sequence[str] = ()
 
 
@@ -151,7 +154,12 @@ def _family(
         experiment = functools.partial(Experiment, request.config, lift=lift)
         rate = request.config.algorithm.learning_rate
         return trials.Trial(
-            experiment, own, rate, is_scored=request.is_scored, when_built=compare_modules
+            experiment,
+            own,
+            rate,
+            is_scored=request.is_scored,
+            is_ongoing=request.is_ongoing,
+            when_built=compare_modules,
         )
 
     with naming(), silenced():

@@ -13,8 +13,8 @@ from jaxdec import storage
 from jaxdec.config import automatic, factories, serialization, used_code
 from jaxdec.config.saved_fields import default_fields
 from jaxdec.errors import ConfigError
-from jaxdec.studies import own_modules
-from jaxdec.studies.own_modules import Code
+from jaxdec.identity import own_modules
+from jaxdec.identity.own_modules import Code
 from jaxdec.workdir import workdir
 
 Fields = dict[str, Any]

@@ -24,7 +24,7 @@ from jaxdec.studies.comparison import Comparison
 from jaxdec.studies.outcome import RATE, SPLIT, Outcome
 from jaxdec.studies.variants import Variant, replayable
 from jaxdec.trainer import arguments
-from jaxdec.workdir.workdir import has_begun
+from jaxdec.workdir.workdir import has_begun, has_ended
 from jaxdec.xla import meshless
 
 
@@ -121,6 +121,9 @@ def compare(
         for name, family in families.items()
         for trial, (rate, seed) in zip(family.trials, grids[name], strict=True)
     }
+    is_ongoing = not all(has_ended(trial.folder) for trial in entries)
+    for trial in entries:
+        trial.is_ongoing = is_ongoing
 
     def write_index() -> None:
         if root is not None and is_first:

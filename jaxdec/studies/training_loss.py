@@ -52,8 +52,8 @@ def _scorer(program: Program) -> Callable[..., tuple[jax.Array, jax.Array]]:
 
 def compute(run: Run, mean: PyTree, folder: storage.Path | None) -> dict[str, float]:
     """Like `read`, given the mean model's parameters and statistics. All processes must call it."""
-    settings, memo = run.settings, {} if run.shared is None else run.shared
-    score = memo.setdefault((TRAINING_LOSS, settings.accumulate), _scorer(run.program))
+    settings = run.settings
+    score = run.shared.setdefault((TRAINING_LOSS, settings.accumulate), _scorer(run.program))
     steps = min(math.ceil(EXAMPLES / settings.batch_size), MAX_STEPS, settings.steps)
     source = run.data.node_batches(run.data.own_nodes, steps)
     # Reading a few batches from arrays takes less time than starting threads for it.

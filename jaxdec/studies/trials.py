@@ -32,6 +32,7 @@ from jaxdec.studies import module_state, training_loss
 from jaxdec.studies.outcome import Outcome
 from jaxdec.trainer import trainer
 from jaxdec.trainer.experiment import Experiment
+from jaxdec.workdir import workdir
 
 # Limits for one batch of runs: their number, and the parameters of all their nodes.
 MAX_RUNS = 32
@@ -48,6 +49,7 @@ class Trial:
       rate: Its learning rate, or None if that is not varied.
       keeps_result: Whether to collect the models in `result`.
       is_scored: Whether its summary needs the mean model's training loss, to choose a rate.
+      is_ongoing: Whether its study has runs left to train.
       when_built: Is called once the run has been built, and so has imported the user's modules.
       sets_module: Whether its task or model builder changed a module in the latest `build`.
       outcome: The run's config and metrics, once it has ended.
@@ -60,6 +62,7 @@ class Trial:
     rate: float | None = None
     keeps_result: bool = False
     is_scored: bool = False
+    is_ongoing: bool = False
     when_built: Callable[[], None] = lambda: None
     sets_module: bool = False
     outcome: Outcome = dataclasses.field(init=False, repr=False)
@@ -78,7 +81,7 @@ class Trial:
             jax.clear_caches()  # The user's jitted functions have kept traces of the former state.
             run = self.experiment().build(processes, self.folder, like)
         self.when_built()
-        return dataclasses.replace(run, draws_plots=False)
+        return dataclasses.replace(run, draws_plots=False, is_ongoing=self.is_ongoing)
 
     def end(self, run: Run, ending: Store | TrainingDivergedError, mean: PyTree = None) -> None:
         """Takes the outcome from the store of the finished run, or from its error.
@@ -88,6 +91,7 @@ class Trial:
         self.metrics = tuple(run.program.objective.metrics)
         if isinstance(ending, TrainingDivergedError):
             self.outcome = Outcome(run.config, {}, {}, diverged=str(ending))
+            workdir.note_divergence(self.folder, ending)
             return
         self.result = ending.result() if self.keeps_result else None
         summary = with_nan(ending.summary) | self._training_loss(ending, mean)

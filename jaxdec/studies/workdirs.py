@@ -12,7 +12,9 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec.config.factories import differences
 from jaxdec.errors import ConfigError, warn
+from jaxdec.identity import record
 from jaxdec.identity import saved as fingerprint
+from jaxdec.identity.record import Identity
 from jaxdec.loop import messages
 from jaxdec.loop.reporting.metrics import history_of, read_records
 from jaxdec.migration import sweeps as migration
@@ -28,6 +30,7 @@ from jaxdec.workdir import workdir
 # that its workdir must hold, from `sweep_workdirs.expected`.
 INDEX = "comparison.json"
 Entry = dict[str, Any]
+_Described = tuple[dict[str, Any], dict[str, Any]]  # A run's config and fingerprint.
 
 
 def run_path(variant: str, seed: int, rate: float | None) -> str:
@@ -139,12 +142,12 @@ def read(folders: Sequence[storage.Path]) -> dict[str, list[Outcome]]:
         for name, outcomes in _variants(folder).items():
             variants[f"{folder}: {name}" if len(found) > 1 else name] = outcomes
 
-    groups: list[tuple[Any, dict[str, Outcome]]] = []
+    groups: list[tuple[_Described, dict[str, Outcome]]] = []
     for folder in (each for each in found if each not in studies):
         run = read_run(folder)
-        identity = _identity(folder, run.config)
+        identity = run.config.to_dict() | {"seed": None}, _read_json(folder / fingerprint.FILE)
         for other, members in groups:
-            if other == identity and all(
+            if _differ_only_in_seed(other, identity) and all(
                 x.config.seed != run.config.seed for x in members.values()
             ):
                 members[str(folder)] = run
@@ -214,15 +217,15 @@ def read_run(folder: storage.Path) -> Outcome:
     )
 
 
-def _identity(folder: storage.Path, config: ConfigDict) -> str:
-    """Returns a string that is equal for runs that differ only in their seed.
-
-    The config does not describe a loss, optimizer or dataset that the user supplies. The string
-    therefore also includes their fingerprints, which the run saved in `folder`.
-    """
-    recorded = _read_json(folder / fingerprint.FILE)
-    parts = [config.to_dict() | {"seed": None}, recorded.get("probes"), recorded.get("data")]
-    return json.dumps(parts, sort_keys=True)
+def _differ_only_in_seed(first: _Described, second: _Described) -> bool:
+    """Returns whether two runs have the same config, and no known difference in code or data."""
+    (config, saved), (other_config, other_saved) = first, second
+    if config != other_config or migration.have_other_code(saved, other_saved):
+        return False
+    # A seed may change the graphs and the weights. Another version excuses no change of code.
+    ignored = {"graphs": None, "environment": None, "source": {}}
+    found = record.differences(*(Identity.from_json(x | ignored) for x in (saved, other_saved)))
+    return not any(x.is_known and x.part not in ("weights", "frozen") for x in found)
 
 
 def _read_json(path: storage.Path) -> dict[str, Any]:

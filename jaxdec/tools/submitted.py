@@ -14,7 +14,7 @@ from ml_collections import ConfigDict
 from jaxdec import copied_code, storage
 from jaxdec.config import task
 from jaxdec.errors import ConfigError
-from jaxdec.studies import own_modules
+from jaxdec.identity import own_modules
 
 MODULE = "swept"  # The config file's module name, which a saved config has for each of its classes.
 NAME = re.compile(r"(.*/code/([0-9a-f]{32})\.json)(?::(.*))?")  # With the hash, and any variant.

@@ -14,8 +14,8 @@ firewall, also set the port of JAX's coordination service with --service_port=PO
 from collections.abc import Sequence
 
 from jaxdec.errors import TrainingDivergedError
+from jaxdec.identity.own_modules import Code
 from jaxdec.loop.run_context import keeping_compiled
-from jaxdec.studies.own_modules import Code
 from jaxdec.tools import command
 from jaxdec.trainer import trainer
 from jaxdec.workdir import workdir
@@ -35,8 +35,7 @@ def main(_: Sequence[str]) -> None:
         try:
             trainer.train_and_evaluate(config, folder, world)
         except TrainingDivergedError as error:
-            if folder.exists():  # Without a shared disk, only the first host has it.
-                (folder / workdir.DIVERGED).write_bytes(str(error).encode())
+            workdir.note_divergence(folder, error)
             raise
 
 

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from flax.traverse_util import unflatten_dict
 from ml_collections import ConfigDict
 
-from jaxdec import algorithms, storage
+from jaxdec import storage
 from jaxdec.config import elastic, serialization, task, used_code
 from jaxdec.config.factories import ALL_REDUCING, differences
 from jaxdec.config.saved_fields import dotted
@@ -21,7 +21,7 @@ from jaxdec.workdir import per_node
 T = TypeVar("T")
 
 OUTPUTS = ("summary.json", "metrics.jsonl", "checkpoints", "plots")
-DIVERGED = "diverged.txt"  # It tells a sweep that the run's job need not be submitted again.
+DIVERGED = "diverged.txt"  # It tells a study that the run has ended without a result.
 FIRST_HOST = "first_host.txt"  # Without a shared disk, the other hosts note who has the run.
 
 # These fields may change when a run resumes, because they change what it learns only by rounding.
@@ -97,6 +97,17 @@ def has_begun(workdir: storage.Path | None) -> bool:
     return workdir is not None and bool(read_or_empty(workdir / "config.json"))
 
 
+def has_ended(workdir: storage.Path | None) -> bool:
+    """Returns whether there is a workdir, and its run has finished or diverged."""
+    return workdir is not None and any((workdir / x).exists() for x in ("summary.json", DIVERGED))
+
+
+def note_divergence(workdir: storage.Path | None, error: Exception) -> None:
+    """Saves the error of a run that has diverged, if this host has its workdir."""
+    if workdir is not None and workdir.exists():
+        (workdir / DIVERGED).write_bytes(str(error).encode())
+
+
 def saved_elsewhere(workdir: storage.Path) -> str:
     """Returns why a run must not start anew, if this host has sent its checkpoints to another."""
     if (note := read_if_exists(workdir / FIRST_HOST)) is None:
@@ -134,7 +145,7 @@ def _check_same_run(workdir: storage.Path, config: ConfigDict) -> None:
     is_finished = read_summary(workdir) is not None
     ignored = _MAY_CHANGE - set(_FIXED_WHEN_FINISHED) if is_finished else _MAY_CHANGE
     if found := differences(_compared(theirs, ignored), _compared(ours, ignored)):
-        remedy = f"{_how_to_resume(workdir, theirs, found)}, or use another --workdir for a new run"
+        remedy = f"{_how_to_resume(workdir, theirs)}, or use another --workdir for a new run"
         if all(each.startswith("steps: ") for each in found):
             remedy = f"to train further, use another --workdir with config.restore={workdir}"
         elif all(each.startswith(("restore: ", "skip_batches: ")) for each in found):
@@ -152,14 +163,8 @@ def _check_same_run(workdir: storage.Path, config: ConfigDict) -> None:
         )
 
 
-def _how_to_resume(workdir: storage.Path, saved: dict[str, Any], found: list[str]) -> str:
+def _how_to_resume(workdir: storage.Path, saved: dict[str, Any]) -> str:
     if saved["task"]["file"] == task.OBJECTS:
-        name, selecting = (
-            saved["algorithm"]["name"],
-            ("algorithm.name:", "algorithm.optimizer: None"),
-        )
-        if name in algorithms.NAMES and all(each.startswith(selecting) for each in found):
-            return f"pass optimizer={name!r} to resume it"
         return "pass the values before 'vs.' to resume it"
     path = shlex.quote(str(workdir) if "/" in str(workdir) else f"./{workdir}")  # Not a recipe.
     return f"continue it with jaxdec train --config={path} --workdir={path}"

@@ -26,11 +26,11 @@ def sweep(add):
 
 
 @pytest.mark.parametrize(("former", "algorithm"), [("accumulated_adamw", None), ("allreduce",) * 2])
-def test_a_run_of_fit_names_the_argument(former, algorithm, tmp_path):
+def test_a_run_of_fit_continues_with_its_optimizer(former, algorithm, tmp_path):
     fields = dict(train=np.ones(8, "f"), nodes=2, batch_size=2, steps=1, workdir=tmp_path)
     fit = functools.partial(jaxdec.fit, np.zeros((), "f"), lambda w, x: (w * x).mean(), **fields)
     first = fit(optimizer=former)
-    with pytest.raises(ConfigError, match=f"pass optimizer='{former}' to resume it"):
+    with pytest.raises(ConfigError, match=r"another run, with algorithm.*pass the values before"):
         fit(algorithm=algorithm)
     assert fit(algorithm=algorithm, optimizer=former).model == first.model
 

@@ -49,7 +49,7 @@ FUNCTIONS = {
     "swapped scalars": lambda k, x: x * (3.0 * k) + 6.0 / k,
     "large integer": lambda k, x: x.astype(int) > 10**9 + k,
     "complex": lambda k, x: x * (1 + k * 1j),
-    "array": lambda k, x: x * np.float32([1, 1, 1, k]),
+    "array": lambda k, x: x * np.float32([[1, 1, 1, k]]),
     "integers": lambda k, x: x[np.array([0, k])],
     "key": lambda k, x: x + jax.random.normal(jax.random.key(k)),
     "axis": lambda k, x: x.cumsum(k - 1),

@@ -136,7 +136,7 @@ def test_rounding_is_accepted_and_the_check_compiles_nothing(finished, monkeypat
 
     monkeypatch.setattr(fingerprint, "check_finished", spy := mock.Mock(side_effect=check))
     folder, expected = finished
-    rounded = dict(train=DATA | {"x": np.nextafter(X, 9)}, optimizer=adamw(clip=1 + 2**-23))
+    rounded = dict(train=DATA | {"x": np.nextafter(X, 9)}, optimizer=adamw(eps=1.0000001e-8))
     np.testing.assert_array_equal(fit(folder, **rounded).model["w"], expected)
     spy.assert_called_once()
 
@@ -222,7 +222,7 @@ def test_code_that_differs_along_with_a_version_only_continues(both, tmp_path, m
     folder = shutil.copytree(both[0], tmp_path / "copy")
     monkeypatch.setattr(jaxdec, "__version__", "9.0.0")
     short(folder / "finished")
-    with pytest.raises(ConfigError, match="cannot compare the loss.*jaxdec.load.*check_workdir=F"):
+    with pytest.raises(ConfigError, match=r"cannot compare the loss.*jaxdec.load.*check_workdir=F"):
         short(folder / "finished", loss=annealed(beta=0.2))
     short(folder / "unfinished", loss=annealed(beta=0.2))
     assert "continues, although jaxdec cannot compare the loss" in capsys.readouterr().err
@@ -260,7 +260,7 @@ def test_a_loader_is_compared_by_its_dataset(tmp_path):
     run()
     with pytest.raises(ConfigError, match=r"changed: train\['y'\]"):
         run(train=DATA | {"y": -DATA["y"]})
-    with pytest.raises(ConfigError, match="cannot compare the test .the loader gives other"):
+    with pytest.raises(ConfigError, match=r"cannot compare the test .the loader gives other"):
         run(test=DATA | {"y": DATA["y"][::-1]})
 
 
@@ -298,10 +298,10 @@ def test_weights_that_are_created_in_shards_are_compared_by_their_initializer(tm
 
         fit(tmp_path, model=model, steps=1, lift="mesh", model_parallel="fsdp", mesh=mesh)
 
-    run(1.0, model=2)
-    run(1.0, model=4)
+    run(0.3, model=2)
+    run(0.3, model=4)
     with pytest.raises(ConfigError, match=r"changed: initial weights \(a constant"):
-        run(2.0, model=2)
+        run(0.4, model=2)
 
 
 def test_one_entry_in_a_million_changes_a_digest():
@@ -337,7 +337,7 @@ def test_other_batches_continue_a_run_but_do_not_return_it(tmp_path):
 
     first = fit(tmp_path, train=batches(2, 3))
     assert fit(tmp_path, train=batches(2, 3)).summary == first.summary
-    with pytest.raises(ConfigError, match="cannot compare the train .the loader gives other"):
+    with pytest.raises(ConfigError, match=r"cannot compare the train .the loader gives other"):
         fit(tmp_path, train=batches(3, 2))
     interrupt(tmp_path)
     assert fit(tmp_path, train=batches(3, 2)).summary["steps"] == 200
@@ -508,7 +508,7 @@ def test_a_method_that_needs_its_own_graph_is_checked(tmp_path, capsys):
 
 def test_a_registered_outer_optimizer_and_a_registered_graph_are_checked(tmp_path, monkeypatch):
     def check(factor=1.0, weight=0.5):
-        def outer(gossip, learning_rate):
+        def outer(gossip):
             return jaxdec.algorithms.dsgd(gossip, factor)
 
         matrix = [[1 - weight, weight], [weight, 1 - weight]]

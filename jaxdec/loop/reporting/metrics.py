@@ -299,7 +299,8 @@ class RunLog:
             counts = np.array([np.isin(nodes, each, invert=True) for each in failed])
             batch_weights = np.where(counts, batch_weights, 0)
             metrics["skipped_steps"] = sum(map(len, failed))
-        for name in sorted(window[0].keys() - {WEIGHTS}):
+        # The steps before a resume may have other metrics.
+        for name in sorted(set(window[0]).intersection(window[-1]) - {WEIGHTS}):
             values = np.array([entry[name] for entry in window], float)
             weights = counts if name == "train/gradient_norm_nodes" else batch_weights
             metrics[name.removesuffix("_nodes")] = weighted_mean(values, weights)

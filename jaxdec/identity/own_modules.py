@@ -1,4 +1,4 @@
-"""Identifies the code that a sweep's run takes from its config file and the user's modules."""
+"""Identifies the code that a run takes from its config file and the user's modules."""
 
 import ast
 import contextlib
@@ -60,16 +60,26 @@ class Code:
         is_same = all(before[x] == _digest(x, modules[x]) for x in modules.keys() & before.keys())
         return self.of_config(fields) if is_same else before.get(USED, "unknown")
 
+    def digests(self, fields: Mapping[str, Any]) -> dict[str, str | None]:
+        """Returns digests of the code that a run uses, and of the modules that no import names."""
+        hidden = {name: _digest(name, source) for name, source in self._hidden(fields).items()}
+        return hidden | {USED: self.of_config(fields)}
+
+    def saved_digests(self, fields: Mapping[str, Any], folder: storage.Path) -> dict[str, Any]:
+        """Returns `digests` for when the run in a workdir began, as far as the workdir tells."""
+        before = self._recorded(fields, folder, self._hidden(fields))
+        is_known = self.modules(fields).keys() <= before.keys()
+        return before | {USED: self.of_workdir(fields, folder) if is_known else None}
+
     def record(self, fields: Mapping[str, Any], folder: storage.Path) -> list[str]:
         """Notes the modules in the workdir of a run that `of_workdir` has matched, or of a new one.
 
         Returns the changed modules that no import statement reveals, such as those of `importlib`.
         """
-        hidden = self._hidden(fields)
-        before = self._recorded(fields, folder, hidden) if is_saved(folder) else {}
+        before = self._recorded(fields, folder, self._hidden(fields)) if is_saved(folder) else {}
         known = {name: _digest(name, source) for name, source in self.modules(fields).items()}
-        others = {name: _digest(name, source) for name, source in hidden.items()}
-        now = others | before | known | {USED: self.of_config(fields)}
+        others = self.digests(fields)
+        now = others | before | known | {USED: others[USED]}
         if now != workdir.read_or_empty(folder / FILE):
             with storage.as_checkpoint_error(f"creating {folder}"):
                 folder.mkdir(parents=True, exist_ok=True)

@@ -1,0 +1,110 @@
+"""The description of a drawn run changes with each of its constants, and with nothing else.
+
+A test's name ends with its seed. JAXDEC_SEED sets the first seed.
+"""
+
+import ast
+import inspect
+import json
+import random
+import sys
+import types
+
+import jax
+import pytest
+
+from jaxdec.identity import record
+from tests.support import drawn_models, runs
+from tests.support.drawn_runs import Drawn, described
+from tests.support.seeds import first_seed
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+
+SEEDS = [pytest.param(first_seed() + i, marks=pytest.mark.weekly if i else ()) for i in range(12)]
+ALLOWED = [
+    {"accumulate": 2},
+    {"lift": "mesh"},
+    {"lift": "mesh", "mesh": {"data": 2}},
+    {"lift": "mesh", "mesh": {"model": 2}, "model_parallel": "fsdp"},
+    {"nodes": 4, "elastic": True},
+    {"nodes": 3, "batch_size": 18, "elastic": True},
+    {"vmapped": False},
+    {"eval_batch": 4, "eval_examples": 8},
+    {"recalibrate_batches": 2},
+    {"learned_state": "shared"},
+    {"disable_passes": "step_loop", "log_every": 1},
+]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_false_refusal(seed):
+    given = Drawn(seed).arguments() | {"lift": "simulate"}
+    done = runs.python("-m", "tests.support.drawn_runs", str(seed), PYTHONHASHSEED=str(seed + 1))
+    saved = record.Identity.from_json(json.loads(done.stdout))
+    assert not record.differences(saved, described(given, saved))
+    allowed = [x for x in ALLOWED if "learned_state" in given or "learned_state" not in x]
+    for change in random.Random(seed).sample(allowed, 3):
+        found = record.differences(saved, described(given | change, saved))
+        # Weights that are created in shards cannot be compared with others.
+        is_sharded = "model_parallel" in change
+        assert not [x for x in found if x.is_known or not (is_sharded and x.part == "weights")], (
+            change
+        )
+
+
+class _Constants(ast.NodeTransformer):
+    """Wraps each number that is an operand or a keyword's float in `constant(place, value)`."""
+
+    def visit_BinOp(self, node):
+        self.generic_visit(node)
+        node.left, node.right = self._wrapped(node.left), self._wrapped(node.right)
+        return node
+
+    def visit_keyword(self, node):
+        self.generic_visit(node)
+        if isinstance(getattr(node.value, "value", None), float):
+            node.value = self._wrapped(node.value)
+        return node
+
+    def _wrapped(self, x):
+        if not isinstance(x, ast.Constant):
+            return x
+        return ast.parse(f"constant({x.lineno, x.col_offset}, {x.value})", mode="eval").body
+
+
+def edited_models(monkeypatch, place=None):
+    """Returns a copy of `drawn_models` with one other constant. It collects the `used` places."""
+    module = types.ModuleType("edited_models")
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    module.used = set()
+    module.constant = lambda at, x: module.used.add(at) or (x * 1.001 if at == place else x)
+    exec(ast.unparse(_Constants().visit(ast.parse(inspect.getsource(drawn_models)))), vars(module))
+    return module
+
+
+def lowered(tx):
+    """Returns an optimizer's StableHLO, which shows whether an option is used at all."""
+
+    def program(params, state):
+        return tx.init(params), tx.update(params, state, params)
+
+    params = [jax.ShapeDtypeStruct(shape, "float32") for shape in [(4, 4), (4,)]]
+    with jax.numpy_rank_promotion("allow"):
+        return jax.jit(program).lower(params, jax.eval_shape(tx.init, params)).as_text()
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_stale_result(seed, monkeypatch):
+    def noticed(module, options=None):
+        found = record.differences(saved, described(drawn.arguments(module, options), saved))
+        return {x.text.split(" (")[0] for x in found if x.is_known}
+
+    drawn, rng, models = Drawn(seed), random.Random(seed), edited_models(monkeypatch)
+    saved = described(drawn.arguments(models))
+    assert not noticed(edited_models(monkeypatch))
+    for place in rng.sample(sorted(models.used), 3):
+        assert noticed(edited_models(monkeypatch, place)), place
+    usual = lowered(drawn.make(**drawn.options))
+    edits = (drawn.options | {k: x * 0.999} for k, x in drawn.options.items() if k != "key")
+    options = rng.choice([x for x in edits if lowered(drawn.make(**x)) != usual])
+    assert noticed(models, options) == {"optimizer"}, options
