@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 import jaxdec
+from jaxdec.errors import ConfigError
 from jaxdec.studies import rows, workdirs
 from tests import ROOT
 from tests.support import runs
@@ -46,6 +47,21 @@ def test_an_unfinished_run_of_fit_resumes(tmp_path, capsys, recwarn):
     assert "continuing from the checkpoint of step 2" in "".join(capsys.readouterr())
     finished = jaxdec.load(tmp_path / "finished", {"w": np.zeros(2, "f")})
     np.testing.assert_allclose(result.model["w"], finished.model["w"], rtol=1e-5)
+
+
+def test_a_finished_run_of_fit_is_returned_only_on_request(tmp_path):
+    shutil.copytree(SAVED / "fit_0_11", tmp_path, dirs_exist_ok=True)
+    with pytest.raises(ConfigError, match=r"as before jaxdec 0\.12.*jaxdec\.load"):
+        runpy.run_path(tmp_path / "programs.py")["fit"](tmp_path / "finished")
+
+
+@pytest.mark.usefixtures("old_sweep")
+def test_a_finished_run_of_a_config_is_returned_if_its_modules_are_known():
+    run = FOLDER / FINISHED
+    train = "train", f"--config={run}", f"--workdir={run}", "--trust_code"
+    assert (done := runs.call(*train)).returncode == 0, done.stderr
+    (run / "modules.json").unlink()
+    assert "may be another experiment" in runs.call(*train).stderr
 
 
 def missing():

@@ -6,7 +6,9 @@ A test's name ends with its seed. JAXDEC_SEED sets the first seed.
 import ast
 import inspect
 import json
+import os
 import random
+import subprocess
 import sys
 import types
 
@@ -39,17 +41,17 @@ ALLOWED = [
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_false_refusal(seed):
     given = Drawn(seed).arguments() | {"lift": "simulate"}
-    done = runs.python("-m", "tests.support.drawn_runs", str(seed), PYTHONHASHSEED=str(seed + 1))
-    saved = record.Identity.from_json(json.loads(done.stdout))
+    command = [sys.executable, "-m", "tests.support.drawn_runs", str(seed)]
+    variables = os.environ | {"PYTHONHASHSEED": str(seed + 1)}
+    printed = subprocess.check_output(command, env=variables, timeout=runs.HANGS)
+    saved = record.Identity.from_json(json.loads(printed))
     assert not record.differences(saved, described(given, saved))
     allowed = [x for x in ALLOWED if "learned_state" in given or "learned_state" not in x]
     for change in random.Random(seed).sample(allowed, 3):
         found = record.differences(saved, described(given | change, saved))
-        # Weights that are created in shards cannot be compared with others.
-        is_sharded = "model_parallel" in change
-        assert not [x for x in found if x.is_known or not (is_sharded and x.part == "weights")], (
-            change
-        )
+        if "model_parallel" in change:  # Weights that are created in shards cannot be compared.
+            found = [x for x in found if x.is_known or x.part != "weights"]
+        assert not found, change
 
 
 class _Constants(ast.NodeTransformer):

@@ -285,6 +285,21 @@ def test_a_requeued_script_goes_on_to_its_second_run(prefix, tmp_path, monkeypat
         script("7", "2", optimizer=adamw(0.1))
 
 
+@pytest.mark.filterwarnings("ignore:variant .* diverged")
+def test_only_an_unfinished_study_reuses_a_run_that_cannot_be_compared(tmp_path, capsys):
+    def study(seeds):
+        variants = {"good": {}, "wild": {"optimizer": optax.sgd(1e30)}}
+        fields = dict(nodes=2, batch_size=16, steps=3, optimizer=optax.sgd(0.1), verbose=False)
+        fields |= dict(train=Loader(DATA), variants=variants, seeds=seeds, workdir=tmp_path)
+        jaxdec.compare({"w": jnp.zeros(4)}, squared, **fields)
+
+    study(1)
+    with pytest.raises(ConfigError, match="may be another experiment"):
+        study(1)
+    study(2)
+    assert "good/seed_0 is reused" in capsys.readouterr().err
+
+
 def test_a_test_loader_may_be_cut_elsewhere_on_a_resume(tmp_path):
     with pytest.raises(ZeroDivisionError):
         short(tmp_path, test=Loader(tests := DATA | {"importance": X[:, 0]}), callbacks=[stop])
