@@ -251,7 +251,7 @@ class Store:
         return self.on_each_disk(lambda: workdir.finished_summary(folder, config), ConfigError)
 
     def _check_rules(self, folder: storage.Path, *, finished: bool) -> None:
-        check = functools.partial(migration.check_rules, self.run.data, folder, finished=finished)
+        check = functools.partial(migration.check_rules, self.run, folder, finished=finished)
         self.run.processes.on_first(check, ConfigError)
 
     def _check_unfinished(self, folder: storage.Path) -> tuple[str | None, bool]:

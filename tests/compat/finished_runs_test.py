@@ -94,15 +94,13 @@ def test_a_stored_copy_of_a_recipe_imports_today_s_modules():
 
 
 @pytest.mark.slow
-def test_a_linen_run_with_dropout_is_told_and_keeps_its_state_local(enter):
+def test_a_linen_run_with_dropout_is_told_and_keeps_its_state_local(enter, capsys):
     enter("linen_0_10")
     program = runpy.run_path("programs.py")
     assert jaxdec.load("run", program["Model"]()).summary["steps"] == 2
-    with (
-        pytest.warns(UserWarning, match="before jaxdec corrected dropout"),
-        pytest.warns(UserWarning, match="draws random numbers in evaluation"),
-    ):
+    with pytest.warns(UserWarning, match="draws random numbers in evaluation"):
         result = program["fit"]("run")
+    assert "before jaxdec corrected dropout" in capsys.readouterr().err
     centers = [result.node(i).variables["state"]["center"][0, 0] for i in range(2)]
     assert centers == [1.4765625, 2.1328125]  # As version 0.10.0 ended.
 

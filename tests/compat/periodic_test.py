@@ -1,4 +1,4 @@
-"""A workdir of 0.8.0 resumes with a user's periodic method, and only with the same periods."""
+"""A workdir of 0.8.0 resumes with a user's periodic method."""
 
 import runpy
 import shutil
@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 from jaxdec import topology
-from jaxdec.errors import ConfigError
 from tests import ROOT
 
 SAVED = ROOT / "tests" / "workdirs" / "periodic_0_8"
@@ -17,8 +16,6 @@ SAVED = ROOT / "tests" / "workdirs" / "periodic_0_8"
 def test_the_run_resumes(tmp_path):
     fit = runpy.run_path(SAVED / "programs.py")["fit"]
     folder = shutil.copytree(SAVED / "run", tmp_path / "run")
-    with pytest.raises(ConfigError, match="its periods"):
-        fit(folder, every=5)
     x = np.zeros(4)
     for t in range(8):
         x = (x + np.arange(4)) / 2

@@ -12,12 +12,6 @@ from tests.support import runs
 
 pytestmark = pytest.mark.slow
 
-SHARED = "--config=default --config.nodes=2 --config.steps=4 --config.model.hidden=(2,)"
-FLAGS = {
-    "run": "--config.topology.name=complete_bipartite --config.clock.preset=slow_worker_10x",
-    "timed": "--config.clock.timing_only --config.clock.method=parameter_server",
-}
-
 
 @pytest.fixture(autouse=True)
 def in_copy(tmp_path, monkeypatch):
@@ -26,14 +20,13 @@ def in_copy(tmp_path, monkeypatch):
 
 
 def simulate(name):
-    words = f"{SHARED} --config.algorithm.name=dsgd --workdir={name} {FLAGS[name]}".split()
-    done = runs.call("simulate", *words)
+    done = runs.call("simulate", f"--config=./{name}", f"--workdir={name}")
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
 @pytest.mark.parametrize(("name", "method"), [("run", "ad_psgd"), ("timed", "parameter_server")])
-def test_the_same_command_prints_the_saved_result(name, method):
+def test_its_saved_config_prints_the_saved_result(name, method):
     before = pathlib.Path(name, "summary.json").read_text()
     printed = simulate(name)
     assert printed.startswith(f"method: {method},")
