@@ -82,7 +82,7 @@ def describe(
         return {"length": 0, "shapes": {}, "digests": {}}
     if isinstance(source, list):
         length = None if is_cut else sum(len(jax.tree.leaves(batch)[0]) for batch in source)
-        found = {"length": length, "digests": {}, "batches": _of_examples(source)}
+        found: Description = {"length": length, "digests": {}, "batches": _of_examples(source)}
         return found | {"shapes": _shapes(source[0]), "varies_in_shape": True}
     if isinstance(source, streams.Stream):
         of_dataset = _of_dataset(source)

@@ -68,7 +68,7 @@ class Identity:
 
     def with_weights_of(self, other: "Identity") -> "Identity":
         """Returns a copy that has the initial and frozen weights of `other`."""
-        code = {part: x for part, x in (self.code or {}).items() if part != "weights"}
+        code: Code = {part: x for part, x in (self.code or {}).items() if part != "weights"}
         code |= {part: x for part, x in (other.code or {}).items() if part == "weights"}
         return dataclasses.replace(self, code=code, initial=other.initial, frozen=other.frozen)
 
@@ -185,8 +185,8 @@ def _of_code(old: Identity, new: Identity) -> Iterator[Difference]:
                 yield Difference(part, f"{name} (it needs other shapes now)", False)
             elif change := descriptions.change(before[name], now[name]):
                 yield _unless_moved(old, new, part, name, change)
-            elif reason := now[name].get("unknown") or before[name].get("unknown"):
-                yield Difference(part, f"{name} ({reason})", False)
+            elif unknown := now[name].get("unknown") or before[name].get("unknown"):
+                yield Difference(part, f"{name} ({unknown})", False)
 
 
 def _of_weights(old: Identity, new: Identity) -> Iterator[Difference]:

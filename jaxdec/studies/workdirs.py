@@ -223,7 +223,7 @@ def _differ_only_in_seed(first: _Described, second: _Described) -> bool:
     if config != other_config or migration.have_other_code(saved, other_saved):
         return False
     # A seed may change the graphs and the weights. Another version excuses no change of code.
-    ignored = {"graphs": None, "environment": None, "source": {}}
+    ignored: dict[str, Any] = {"graphs": None, "environment": None, "source": {}}
     found = record.differences(*(Identity.from_json(x | ignored) for x in (saved, other_saved)))
     return not any(x.is_known and x.part not in ("weights", "frozen") for x in found)
 
