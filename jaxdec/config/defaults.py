@@ -535,9 +535,10 @@ FIELDS: dict[str, tuple[object, str]] = {
     "eval_batch": (
         int,
         "Test examples per node and evaluation batch. None uses the size of a training "
-        f"microbatch, or up to {MAX_EVAL_BATCH} if that needs little memory.",
+        f"microbatch, or up to {MAX_EVAL_BATCH} if that needs little memory. If the metrics "
+        "couple examples, it depends only on the model.",
     ),
-    "eval_examples": (int, "Evaluate only this many evenly spaced test examples. None uses all."),
+    "eval_examples": (int, "Evaluate a fixed random subset of this size. None uses all examples."),
     "eval_nodes": (
         bool,
         "Whether each node's model is evaluated on the shared test sets, besides the mean model. "

@@ -325,6 +325,12 @@ def in_whole(examples: Any, indices: np.ndarray) -> tuple[Any, np.ndarray]:
     return examples, indices
 
 
+def sample(examples: Examples, most: int) -> Subset:
+    """Returns at most `most` random examples, in their order. They are the same in every run."""
+    # Unlike a `Generator`, this draws the same numbers in all versions of NumPy.
+    return Subset(examples, np.sort(np.random.RandomState(0).permutation(len(examples))[:most]))
+
+
 class EvenlySpaced(Subset):
     """A subset of at most `most` examples, evenly spaced across a split.
 

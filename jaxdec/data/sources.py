@@ -14,11 +14,11 @@ from jaxdec.data.dataset import (
     Batch,
     Batches,
     Dataset,
-    EvenlySpaced,
     Examples,
     NodeBatches,
     StepsPlan,
     prefetched,
+    sample,
 )
 from jaxdec.data.indexed import (
     Arrays,
@@ -496,9 +496,9 @@ def tests(
 ) -> Iterable[Batch]:
     """Returns the batches to evaluate on.
 
-    If `test` is already a list of batches, it is returned unchanged. Otherwise up to `most` evenly
-    spaced examples are grouped into batches of `size`. See `InOrder` for the other arguments.
+    If `test` is already a list of batches, it is returned unchanged. Otherwise a `sample` of up to
+    `most` examples is grouped into batches of `size`. See `InOrder` for the other arguments.
     """
     if test is None or isinstance(test, list):
         return test or ()
-    return InOrder(test if most is None else EvenlySpaced(test, most), size, budget, shards)
+    return InOrder(test if most is None else sample(test, most), size, budget, shards)

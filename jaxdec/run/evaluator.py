@@ -7,7 +7,8 @@ from typing import Any
 
 import jax
 
-from jaxdec.data import Batch, EvenlySpaced, Examples, prefetch, sources
+from jaxdec.data import Batch, Examples, prefetch, sources
+from jaxdec.data.dataset import sample
 from jaxdec.run.evaluation import eval_batches
 from jaxdec.run.evaluation.evaluate import Evaluation, NodeMetrics
 from jaxdec.run.evaluation.own_tests import OwnTests
@@ -46,10 +47,9 @@ class Evaluator:
         batches: dict[str, Any] = {k: self._test_batches(x) for k, x in dataset.test_sets.items()}
         for name, own in dataset.own_tests(program.own_nodes):
             if most := settings.eval_examples:
-                own = [each and EvenlySpaced(each, most) for each in own]
-            batches[name] = OwnTests(
-                own, program.placement, self.rows, self._microbatch, self._test_budget
-            )
+                own = [each and sample(each, most) for each in own]
+            arguments = own, program.placement, self.rows, self._microbatch, self._test_budget
+            batches[name] = OwnTests(*arguments, is_coupled=self._coupled is not None)
         return self._evaluation(batches, joined)
 
     def lower(self) -> dict[str, jax.stages.Lowered]:
@@ -62,7 +62,7 @@ class Evaluator:
             batch = test[0]
         else:
             rows = min(self.rows, self.program.settings.eval_examples or len(test), len(test))
-            rows += -rows % self._batch_shards if self.program.settings.eval_batch is None else 0
+            rows += -rows % self._batch_shards
             batch = jax.tree.map(lambda x: x.update(shape=(rows, *x.shape[1:])), self._microbatch)
         return self._evaluation({}).lower(state.params, state.statistics, batch)
 
@@ -72,6 +72,8 @@ class Evaluator:
         if self.like is not None:
             return self.like.rows
         program, replicas = self.program, self.program.placement.nodes_per_device
+        if self._coupled:
+            return program.settings.eval_batch or self._coupled.rows
         return program.settings.eval_batch or eval_batches.default_rows(
             program.objective, self._microbatch, self._batch_shards, replicas
         )
@@ -87,9 +89,23 @@ class Evaluator:
         scores = self.scores(self.program.model.bind(*mean, self.program.model.frozen))
         return {f"eval/{name}": score for name, score in scores.items()}
 
+    @functools.cached_property
+    def _coupled(self) -> eval_batches.Coupled | None:
+        if self.like is not None:
+            return self.like._coupled
+        dataset = self.data.dataset
+        # The batches of an iterator are not resized.
+        has_examples = any(not isinstance(x, list) for x in dataset.test_sets.values())
+        if not (has_examples or dataset.own_test_sets):
+            return None
+        return eval_batches.coupled(self.program.objective, self._microbatch)
+
     @property
     def _batch_shards(self) -> int:
-        return 1 if self.program.placement.mesh is None else self.program.settings.mesh.batch_shards
+        """The number of a node's devices, if they may change the size of a test batch, or 1."""
+        settings = self.program.settings
+        is_fixed = self.program.placement.mesh is None or settings.eval_batch or self._coupled
+        return 1 if is_fixed else settings.mesh.batch_shards
 
     @property
     def _microbatch(self) -> Batch:
@@ -108,9 +124,8 @@ class Evaluator:
     def _test_batches(self, test: Examples | list[Batch]) -> Iterable[Batch]:
         if isinstance(test, list):
             return test
-        shards = self._batch_shards if self.program.settings.eval_batch is None else 1
         most = self.program.settings.eval_examples
-        return sources.tests(test, self.rows, most, self._test_budget, shards)
+        return sources.tests(test, self.rows, most, self._test_budget, self._batch_shards)
 
     def _evaluation(
         self, batches: dict[str, Iterable[Batch]], recalibration: Iterable[Batch] = ()
@@ -122,9 +137,13 @@ class Evaluator:
             node_metrics = "mean"
         if make is Evaluation and program.is_small and node_metrics == "own":
             make = SmallEvaluation
+        placement = program.placement
+        size = self.rows * self._coupled.bytes_per_row if self._coupled else 0
+        if placement.nodes_per_device > max(1, eval_batches.SMALL_BYTES // max(1, size)):
+            placement = dataclasses.replace(placement, vmapped=False)  # The nodes take turns.
         return make(
             program.mesh_objective,
-            program.placement,
+            placement,
             batches,
             recalibration,
             specs=program.state_specs.params,

@@ -57,6 +57,7 @@ def parse(
     *,
     train: Data | EachNode,
     test: Data | None = None,
+    scores: Callable[[Any], dict[str, Any]] | None = None,
     optimizer: Optimizer | str | None = None,
     trainable: Trainable = None,
     epochs: float | None = None,
@@ -82,6 +83,8 @@ def parse(
             raise ConfigError(f"epochs={epochs!r} must be a positive number")
         if isinstance(train, EachNode):  # Counting and training should not both load the data.
             train = EachNode(functools.cache(train.load))
+    if not (scores is None or callable(scores)):
+        raise ConfigError(f"scores={_short(scores)} must be a function that takes the model")
     listed = (callbacks,) if callable(callbacks) else tuple(callbacks or ())
     if not all(callable(each) and not isinstance(each, type) for each in listed):
         raise ConfigError(
@@ -105,7 +108,7 @@ def parse(
     config, own = make_config(optimizer, {"engine": script.default_engine()} | fields)
     if "clock" in fields and dict(fields["clock"]).get("enabled", True):
         config, own = make_config(optimizer, _on_clock(fields, config))
-    task = Task(model, loss, train, test, trainable=trainable)
+    task = Task(model, loss, train, test, scores, trainable)
     return Experiment(config, task, own, own_outer, epochs, listed, given.graphs, given.labels)
 
 
@@ -343,5 +346,5 @@ def _remedy(config: ConfigDict, name: str, value: Any) -> str:
     for group in groups:
         if group not in REPLACED and name in config[group]:
             return f"use {group}={{{name!r}: {value!r}}}"
-    others = ("callbacks", "epochs", "optimizer", "test", "trainable", "verbose", "workdir")
-    return errors.suggestion(name, {*config, *others} - set(REPLACED))
+    others = ("callbacks", "epochs", "optimizer", "scores", "test", "trainable", "verbose")
+    return errors.suggestion(name, {*config, *others, "workdir"} - set(REPLACED))

@@ -2,7 +2,7 @@
 
 import contextlib
 import gc
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
 import numpy as np
@@ -40,6 +40,7 @@ def fit(
     *,
     train: Data | EachNode,
     test: Data | None = None,
+    scores: Callable[[Any], dict[str, Any]] | None = None,
     optimizer: Optimizer | str | None = None,
     trainable: Trainable = None,
     workdir: storage.PathLike | None = None,
@@ -88,6 +89,8 @@ def fit(
         `jaxdec.each_node(load)` or `jaxdec.split_by(table, column)`.
       test: The evaluation data, in any format of `train`, or a dict of named test sets. If None,
         the model is not evaluated.
+      scores: A function that takes the final mean model, and returns a dict of metrics that are no
+        averages over batches, such as an exact F1 score or AUC. They are logged as "eval/NAME".
       optimizer: An optax transform, to which gossip is added; the name of an algorithm; or a
         function that takes a `Gossip` and returns a transform. Defaults to "decentralized_adamw".
       trainable: An NNX filter that selects the parameters to train, such as `nnx.LoRAParam`. If
@@ -174,6 +177,7 @@ def fit(
             loss,
             train=train,
             test=test,
+            scores=scores,
             optimizer=optimizer,
             trainable=trainable,
             nodes=nodes,

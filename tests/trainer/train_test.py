@@ -661,7 +661,7 @@ def test_the_mean_model_may_be_evaluated_on_a_part_of_the_test_split():
     run = build(_config(lift="simulate", eval_examples=90, eval_batch=40))
     state = run.program.initial_state()
     found = run.evaluator.create()(state.params, state.statistics)
-    batch = run.data.dataset.test.take(np.arange(0, 360, 4))
+    batch = run.data.dataset.test.take(np.random.RandomState(0).permutation(360)[:90])
     logits, _ = run.program.model.apply(
         run.program.model.params, run.program.model.statistics, batch["inputs"]
     )

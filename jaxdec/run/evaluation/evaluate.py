@@ -77,8 +77,8 @@ class Evaluation:
         def isolated_scores(*arguments: PyTree) -> dict[str, jax.Array]:
             """Computes one node's test metrics as if it were the only node.
 
-            Each node evaluates a different batch here, so collectives in the model must not combine
-            values across nodes. The model therefore sees a "node" axis of size 1.
+            A score must not depend on other nodes' batches or models, so collectives in the model
+            see a "node" axis of size 1.
             """
             alone = jax.vmap(lambda: scores(*arguments), axis_name="node", axis_size=1)
             return jax.tree.map(lambda x: x[0], alone())
@@ -90,8 +90,8 @@ class Evaluation:
 
         replicated = placement.replicated
         lift = functools.partial(placement.lift, donate_argnums=(), out_shardings=replicated)
-        self._node_scores = lift(scores, in_axes=(0, 0, None, None, None))
         score = isolated_scores if objective.spans_nodes else scores
+        self._node_scores = lift(score, in_axes=(0, 0, None, None, None))
         self._mean_scores = lift(score, in_axes=(None, None, None, 0, 0))
 
         def own_and_mean_scores(own: PyTree, mean: PyTree, *arguments: PyTree) -> Any:

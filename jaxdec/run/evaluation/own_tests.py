@@ -33,6 +33,7 @@ class OwnTests:
       rows: The largest batch size.
       like: The shapes of a training batch, for a process whose nodes have no test data.
       budget: The processes and the memory for reading ahead.
+      is_coupled: Whether the metrics couple examples. Only a node's last batch is then smaller.
     """
 
     def __init__(
@@ -42,8 +43,10 @@ class OwnTests:
         rows: int,
         like: PyTree,
         budget: prefetch.Budget,
+        *,
+        is_coupled: bool,
     ):
-        self._budget = budget
+        self._budget, self._is_coupled = budget, is_coupled
         self._own, self._nodes, self._rows = own, placement.own, rows
         self._sizes = placement.gather_own(np.array([len(each or ()) for each in own]))
         firsts = [each.take(np.zeros(1, int)) for each in own if each]
@@ -75,7 +78,7 @@ class OwnTests:
         left = self._sizes
         while most := int(left.max()):
             size = min(most, self._rows)
-            if (left % size).any():
+            if (left % size).any() and not self._is_coupled:
                 size = 1 << size.bit_length() - 1
             counts = np.where(left >= size, size, 0)
             yield self._sizes - left, counts

@@ -46,8 +46,7 @@ class SmallEvaluation(evaluate.Evaluation):
 
         placement = self._placement
         self._program = SmallProgram(evaluate_batch, placement.platform, placement.compiler_options)
-        # A collective in the model must not include the mean. Otherwise, the models will decide.
-        self._can_merge = False if objective.spans_nodes else None
+        self._can_merge: bool | None = None  # The models will decide.
 
     def __call__(
         self, params: PyTree, statistics: PyTree, step: int = 0, weights: jax.Array | None = None
