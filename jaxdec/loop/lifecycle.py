@@ -200,6 +200,7 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
             "paths": model_files.ambiguous_paths(run.program.model),
             "data": order.position(step)._asdict() if settings.traits.is_synchronous else None,
             "pushes": run.program.pushes,
+            "masses": None if run.program.masses is None else run.program.masses.tolist(),
             **_shares(run.program),
         }
     to_wandb: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()

@@ -149,5 +149,6 @@ class Evaluator:
             specs=program.state_specs.params,
             frozen_specs=program.frozen_specs,
             node_metrics=node_metrics,
+            weights_state=not program.pushes,
             microbatches=settings.nodes * settings.accumulate,
         )

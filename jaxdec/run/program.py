@@ -167,9 +167,17 @@ class Program:
         """Whether the optimizer gossips on a graph that is only column-stochastic."""
         return self.topology.column_stochastic or self.algorithm.pattern.pushes
 
-    def node_weights(self, state: TrainState) -> jax.Array | None:
-        """Returns each node's push-sum weight in the mean model, or None if all count equally."""
-        return state.node_weights if self.pushes else None
+    @functools.cached_property
+    def masses(self) -> np.ndarray | None:
+        """The weights of the nodes' losses, unless they are equal. All processes ask together."""
+        if self.given_rounds is None or self.settings.weight_nodes == "equal":
+            return None
+        sizes = np.asarray(self.given_rounds._sizes(), np.float32)
+        return None if (sizes == sizes[0]).all() else sizes
+
+    def node_weights(self, state: TrainState) -> Any:
+        """Returns each node's weight in the mean model, or None if all count equally."""
+        return state.node_weights if self.pushes else self.masses
 
     def initial_state(self) -> TrainState:
         """Returns the state at step 0 on the run's devices."""

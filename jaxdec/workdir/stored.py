@@ -154,7 +154,8 @@ class StoredState:
         weighted = functools.partial(
             dataclasses.replace, weights=self.weights / self.weights.mean()
         )
-        return tree | {"params": jax.tree.map(weighted, tree["params"])}
+        parts = ("params", "statistics") if self.log().get("masses") else ("params",)
+        return tree | {part: jax.tree.map(weighted, tree[part]) for part in parts if part in tree}
 
     @functools.cached_property
     def model(self) -> dict[str, Any]:
@@ -181,8 +182,10 @@ class StoredState:
     def weights(self) -> Any:
         """How much each node counts in the mean model, or None if all count equally.
 
-        Only push-sum algorithms such as `sgp` have these weights.
+        They are the run's masses, or the weights of a push-sum algorithm such as `sgp`.
         """
+        if masses := self.log().get("masses"):
+            return np.array(masses, np.float32)
         weights = push_weights(self._opened[0].get("opt_state"), self._opened[0]["params"])
         if weights is None or not self.log().get("pushes", True):
             return None
@@ -203,6 +206,7 @@ class StoredState:
         - "milestone": whether the checkpoint is never deleted.
         - "nodes": the number of nodes, if their common state is saved once.
         - "pushes": `Program.pushes`.
+        - "masses": `Program.masses`.
         """
         path = self._paths[0] / "log" / "metadata"
         with self._reading():

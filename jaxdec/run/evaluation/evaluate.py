@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from jaxdec import stacking
@@ -47,6 +48,7 @@ class Evaluation:
       frozen_specs: The PartitionSpecs of the frozen parameters.
       node_metrics: What the nodes report on shared test sets: the metrics of their "own" models,
         which takes one more pass per node, those of the "mean" model, or "none".
+      weights_state: Whether the nodes' weights also apply to their state, unlike push-sum's.
     """
 
     def __init__(
@@ -60,7 +62,9 @@ class Evaluation:
         specs: PyTree = REPLICATED,
         frozen_specs: PyTree = REPLICATED,
         node_metrics: NodeMetrics = "own",
+        weights_state: bool = False,
     ):
+        self._weights_state = weights_state
         self._node_metrics = node_metrics
         self._placement, self._at_step = placement, objective.at_step
         self.test_sets = batches if isinstance(batches, Mapping) else {"": batches}
@@ -110,7 +114,7 @@ class Evaluation:
         self._mean_statistics = placement.jit(stacking.mean)
 
         def mean(params: PyTree, statistics: PyTree, weights: jax.Array | None) -> PyTree:
-            return _mean_in_shares(placement, specs, params, statistics, weights)
+            return _mean_in_shares(placement, specs, params, statistics, weights, weights_state)
 
         def distance(params: PyTree, known: PyTree) -> jax.Array:
             return consensus_distance(params, mean(params, (), None)[0] if known is None else known)
@@ -333,11 +337,18 @@ def named(test_set: str, metrics: Mapping[str, np.ndarray]) -> dict[str, np.ndar
     return {prefix + name: value for name, value in metrics.items()}
 
 
-def mean_of_nodes(params: PyTree, statistics: PyTree, weights: jax.Array | None) -> PyTree:
+def mean_of_nodes(
+    params: PyTree, statistics: PyTree, weights: jax.Array | None, weights_state: bool
+) -> PyTree:
     """Returns the weighted means of stacked parameters and statistics, and FP8's maxima."""
+    state = by_name(statistics)
+    maxima = {name: x.max(0) for name, x in state.items() if is_overwritten(name)}
     if weights is not None:
-        params = jax.vmap(blocks.scale)(weights / weights.mean(), params)
-    maxima = {name: x.max(0) for name, x in by_name(statistics).items() if is_overwritten(name)}
+        floats = {
+            k: x for k, x in state.items() if weights_state and jnp.issubdtype(x.dtype, jnp.inexact)
+        }
+        params, floats = jax.vmap(blocks.scale)(weights / weights.mean(), (params, floats))
+        statistics = replaced(statistics, floats)
     params, statistics = stacking.mean((params, statistics))
     return params, replaced(statistics, maxima)
 

@@ -38,7 +38,7 @@ class SmallEvaluation(evaluate.Evaluation):
             params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree, others: Any
         ) -> Any:
             number, step, weights = others
-            mean = evaluate.mean_of_nodes(params, statistics, weights)
+            mean = evaluate.mean_of_nodes(params, statistics, weights, self._weights_state)
             models = jax.tree.map(_appended, (params, statistics), mean)
             scores = node_scores(*models, objective.at_step(frozen, step), batch, number)
             flat = jax.vmap(lambda own: ravel_pytree(own)[0])(params)  # One array compiles faster.
