@@ -1,5 +1,7 @@
 """A model's test score does not depend on the layout, even if its loss couples examples."""
 
+import importlib
+
 import hypothesis
 import jax
 import jax.numpy as jnp
@@ -9,6 +11,8 @@ import pytest
 from hypothesis import strategies as st
 
 import jaxdec
+from jaxdec.config.completion import changed, completed
+from jaxdec.run.build import build
 from jaxdec.run.evaluation import eval_batches
 from jaxdec.run.tasks.tracing import objective
 from jaxdec.trainer import arguments
@@ -67,6 +71,15 @@ def plain_loop(metric, data, rows):
 def test_tracing_finds_the_losses_that_couple_examples(name):
     made = objective(W, loss_of((COUPLED | SEPARABLE)[name]), DATA)
     assert (eval_batches.coupled(made, DATA) is not None) == (name in COUPLED)
+
+
+@pytest.mark.slow
+@pytest.mark.weekly("imagenet_decentlam", "transformer_wmt14")
+@pytest.mark.parametrize("name", ["gpt2_small", "imagenet_decentlam", "transformer_wmt14"])
+def test_the_built_in_tasks_keep_their_small_test_batches(name):
+    config = completed(importlib.import_module(f"configs.{name}").get_config())
+    run = build(changed(config, lift="simulate"), abstract=True)
+    assert eval_batches.coupled(run.program.objective, run.program.batches[-1]) is None
 
 
 @pytest.mark.slow

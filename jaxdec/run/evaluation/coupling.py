@@ -54,6 +54,8 @@ def _outputs(jaxpr: core.Jaxpr, inputs: list[_Kind], prime: int) -> list[_Kind]:
         given, inner = read(each.invars), jaxprs_of(each)
         if [(len(x.invars), len(x.outvars)) for x in inner] == [(len(given), len(each.outvars))]:
             kinds.update(zip(each.outvars, _outputs(inner[0], given, prime), strict=True))
+        elif each.primitive.name == "optimization_barrier":
+            kinds.update(zip(each.outvars, given, strict=True))
         else:
             kinds.update({v: _result(each, v, given, prime) for v in each.outvars})
     return read(jaxpr.outvars)
