@@ -553,7 +553,8 @@ FIELDS: dict[str, tuple[object, str]] = {
     "recalibrate_batches": (
         0,
         "Global training batches on which the mean model recomputes its batch statistics. "
-        "With 0, it uses the mean of the nodes' statistics, or 10 batches if nodes are absent.",
+        "With 0, it uses the mean of the nodes' statistics, or 10 batches if nodes are absent "
+        "or the optimizer is schedule-free.",
     ),
     "checkpoint_every": (
         500,

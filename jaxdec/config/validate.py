@@ -106,11 +106,6 @@ def check_data(config: ConfigDict, dataset: UserData) -> None:
             "train as an iterator shared by all nodes",
             "pass arrays, an indexable dataset, or train=jaxdec.each_node(load)",
         )
-    if dataset.is_stream and config.recalibrate_batches:
-        raise ConfigError(
-            f"config.recalibrate_batches={config.recalibrate_batches} rereads training batches, "
-            "but train is an iterator; set it to 0, or use an indexable dataset"
-        )
 
 
 def check_own_tests(settings: Settings) -> None:

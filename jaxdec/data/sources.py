@@ -339,6 +339,8 @@ class UserData:
                 if self._dead:  # An iterator keeps the batch size that the run began with.
                     batch_size = self._batch_size // (len(self._survivors) + len(self._dead))
                 self._own[node] = found or Stream(source, name, batch_size, self.normalizer)
+                if known is not None and not found:
+                    self._own[node].latest = known.latest
         return self._own[node]
 
     def named_sources(self, nodes: Sequence[int], batch_size: int) -> dict[str, Any]:

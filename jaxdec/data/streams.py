@@ -1,5 +1,6 @@
 """Reads a user's iterator of batches, and splits each batch across nodes."""
 
+import collections
 import functools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
@@ -38,6 +39,7 @@ class Stream:
         self._normalizer = normalizer or Normalizer()
         self._iterator, self._position = iter(source), 0
         self.is_skipping = False  # Whether `after` is reading batches that an earlier run used.
+        self.latest = collections.deque[Batch](maxlen=0)  # Recalibration makes room for some.
 
     @functools.cached_property
     def first(self) -> Batch:
@@ -100,6 +102,9 @@ class Stream:
                     f"batch {step} of {self._name} has {format_shapes(batch)}, and the first has "
                     f"{format_shapes(self.first)}; give all batches the same columns (keys)"
                 )
+            if self.latest.maxlen and step >= start - self.latest.maxlen:
+                # Copied, because a loader may reuse its buffers.
+                self.latest.append(jax.tree.map(np.copy, self._filled(batch, multiple)))
             if step < start:
                 continue
             batch = self._filled(batch, multiple)

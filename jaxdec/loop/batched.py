@@ -187,7 +187,7 @@ class Programs:
         if run is self._run:
             return self._evaluation
         own = run.evaluator.create()
-        if run.settings.recalibrate_batches or not _have_same_frozen([self._run, run]):
+        if run.program.recalibrate_batches or not _have_same_frozen([self._run, run]):
             return own
         shared = copy.copy(self._evaluation)
         shared.test_sets = own.test_sets

@@ -10,6 +10,7 @@ import numpy as np
 from jaxdec.config.settings import Settings
 from jaxdec.data.normalize import named_arrays
 from jaxdec.distributed import job_file
+from jaxdec.distributed.placement import to_host
 from jaxdec.loop import tuning_checks
 from jaxdec.loop.data_order import DataOrder
 from jaxdec.loop.divergence import Failures
@@ -17,8 +18,10 @@ from jaxdec.loop.reporting.metrics import Window
 from jaxdec.loop.reporting.throughput import BatchClock, WorkCounter
 from jaxdec.loop.results.running import RunningNodes
 from jaxdec.loop.run_context import RunContext
+from jaxdec.models.adapters.base import picked
 from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.run_traffic import Traffic
+from jaxdec.workdir import array_names, recalibrated
 from jaxdec.workdir.state import TrainState
 
 Entries = list[dict[str, list[float]]]
@@ -218,6 +221,12 @@ class Reporter:
             or not due(self._run.settings, self.step).evaluates
         ):
             return
+        run_data = self._run.data
+        if self._run.program.recalibrate_batches and (streams := run_data.streams()):
+            # Skipping the used batches gives the iterators their `latest` ones.
+            used = DataOrder(run_data, self.step, session.position).index(self.step - 1) + 1
+            for each in streams:
+                list(each.after(used, used, each.rows))
         if self._run.processes.any(not session.log.has_evaluation(self.step)):
             self.evaluate(self.step, session.state, sent)
         self.run_callbacks(self.step, session.state)
@@ -277,6 +286,8 @@ class Reporter:
             self._started = None
         if step == self._run.settings.steps:
             scores |= self._run.evaluator.final_scores(self._evaluation, state)
+        if not self._run.settings.traits.is_one_program:  # Its processes may save separately.
+            self._save_statistics(step, state)
         sent += self.session.bytes_offset
         self.session.log.evaluation(step, scores | {"bytes_sent_per_node": sent})
 
@@ -295,3 +306,14 @@ class Reporter:
         self.saved = step
         self.timer.restart()
         job_file.tell(saved=step)
+        if self._run.settings.traits.is_one_program:
+            self._save_statistics(step, state)
+
+    def _save_statistics(self, step: int, state: TrainState) -> None:
+        session, program = self.session, self._run.program
+        if session.folder is None or not program.recalibrate_batches:
+            return
+        statistics = picked(self.mean_model(state)[1], program.objective.batch_statistics)
+        arrays = {name: to_host(x) for name, x in array_names.named_leaves(statistics).items()}
+        if not session.log.quiet:
+            recalibrated.write(session.folder, step, arrays, session.checkpoints.steps())

@@ -1,18 +1,21 @@
 """The part of a run that scores its models on the test data."""
 
+import collections
 import dataclasses
 import functools
 from collections.abc import Callable, Iterable
 from typing import Any
 
 import jax
+import numpy as np
 
 from jaxdec.data import Batch, Examples, prefetch, sources
 from jaxdec.data.dataset import sample
+from jaxdec.data.normalize import format_shapes
 from jaxdec.run.evaluation import eval_batches
 from jaxdec.run.evaluation.evaluate import Evaluation, NodeMetrics
 from jaxdec.run.evaluation.own_tests import OwnTests
-from jaxdec.run.evaluation.recalibration import pooled
+from jaxdec.run.evaluation.recalibration import pooled, rounds
 from jaxdec.run.evaluation.small_evaluation import SmallEvaluation
 from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
@@ -38,19 +41,19 @@ class Evaluator:
     def create(self) -> Evaluation:
         """Returns the evaluation of the run's test data."""
         program, settings, dataset = self.program, self.program.settings, self.data.dataset
-        drawn: Iterable[Batch] = ()
-        if (count := settings.recalibrate_batches) and jax.tree.leaves(program.model.statistics):
-            drawn = sources.drawn(self.data.node_batches(None, count), 0, self._test_budget)
-        parts = settings.nodes * settings.accumulate
-        # The rows of an iterator's batch may belong together, as pairs or the nodes of a graph do.
-        joined = (pooled(batch, parts, mixes=self.data.has_random_access) for batch in drawn)
         batches: dict[str, Any] = {k: self._test_batches(x) for k, x in dataset.test_sets.items()}
         for name, own in dataset.own_tests(program.own_nodes):
             if most := settings.eval_examples:
                 own = [each and sample(each, most) for each in own]
             arguments = own, program.placement, self.rows, self._microbatch, self._test_budget
             batches[name] = OwnTests(*arguments, is_coupled=self._coupled is not None)
-        return self._evaluation(batches, joined)
+        if not program.recalibrate_batches:
+            return self._evaluation(batches)
+        streams = self.data.streams()
+        for each in streams:
+            each.latest = collections.deque(each.latest, program.recalibrate_batches)
+        draw = self._latest_rounds if streams else functools.cache(self._first_rounds)
+        return self._evaluation(batches, draw)
 
     def lower(self) -> dict[str, jax.stages.Lowered]:
         """Lowers the jitted functions of an evaluation, keyed by name. Empty without test data."""
@@ -121,14 +124,35 @@ class Evaluator:
             self.data.budget, bytes=prefetch.EVALUATION_BYTES, shards=(True,)
         )
 
+    def _first_rounds(self) -> list[list[Batch]]:
+        """Returns the first training batches, cut up for recalibration."""
+        program, settings = self.program, self.program.settings
+        # Unless the config asks for more, a process reads only its own nodes' private data.
+        is_asked = settings.recalibrate_batches or settings.participation < 1
+        is_private = self.data.dataset.train is None and not is_asked
+        nodes = program.own_nodes if is_private else range(settings.nodes)
+        source = self.data.node_batches(nodes, program.recalibrate_batches)
+        parts, drawn = len(nodes) * settings.accumulate, sources.drawn(source, 0, self._test_budget)
+        return [rounds(pooled(batch, parts), parts, program.placement.n) for batch in drawn]
+
+    def _latest_rounds(self) -> list[list[Batch]]:
+        """Like `_first_rounds`, for iterators, whose rows may belong together as pairs do."""
+        settings, streams = self.program.settings, self.data.streams()
+        parts = settings.accumulate * (settings.nodes if self.data.draws_in_order else len(streams))
+        kept = zip(*(list(each.latest) or [each.first] for each in streams), strict=False)
+        # Asynchronous workers may be at batches of different shapes.
+        alike = (own for own in kept if len(set(map(format_shapes, own))) == 1)
+        joined = (jax.tree.map(lambda *x: np.concatenate(x), *own) for own in alike)
+        return [rounds(batch, parts, self.program.placement.n) for batch in joined]
+
     def _test_batches(self, test: Examples | list[Batch]) -> Iterable[Batch]:
-        if isinstance(test, list):
-            return test
         most = self.program.settings.eval_examples
         return sources.tests(test, self.rows, most, self._test_budget, self._batch_shards)
 
     def _evaluation(
-        self, batches: dict[str, Iterable[Batch]], recalibration: Iterable[Batch] = ()
+        self,
+        batches: dict[str, Iterable[Batch]],
+        recalibration: Callable[[], list[list[Batch]]] | None = None,
     ) -> Evaluation:
         program, settings = self.program, self.program.settings
         make = program.processes.make_evaluation
@@ -150,5 +174,4 @@ class Evaluator:
             frozen_specs=program.frozen_specs,
             node_metrics=node_metrics,
             weights_state=not program.pushes,
-            microbatches=settings.nodes * settings.accumulate,
         )

@@ -32,10 +32,12 @@ from jaxdec.run.step import NodeStep, Overlapped, make_node_step
 from jaxdec.run.tasks.objective import MeshObjective, Objective
 from jaxdec.run.train_step import TrainStep
 from jaxdec.topology import Topology
-from jaxdec.workdir import scale_state
+from jaxdec.workdir import array_names, evaluation_point, scale_state
 from jaxdec.workdir.state import AXES, TrainState, state_shapes
 from jaxdec.xla import compiler, overlap
 from jaxdec.xla.dispatch import Lifted
+
+RECALIBRATE_BATCHES = 10
 
 
 @dataclasses.dataclass(frozen=True)
@@ -178,6 +180,20 @@ class Program:
     def node_weights(self, state: TrainState) -> Any:
         """Returns each node's weight in the mean model, or None if all count equally."""
         return state.node_weights if self.pushes else self.masses
+
+    @functools.cached_property
+    def recalibrate_batches(self) -> int:
+        """The number of batches on which the mean model recomputes its batch statistics.
+
+        Those of absent nodes are stale, and under a schedule-free optimizer they belong to other
+        weights than the model's.
+        """
+        if not self.objective.batch_statistics:
+            return 0
+        if self.settings.recalibrate_batches or self.settings.participation < 1:
+            return self.settings.recalibrate_batches or RECALIBRATE_BATCHES
+        names = array_names.named_leaves(self.abstract_state())
+        return RECALIBRATE_BATCHES if evaluation_point.sources(names) else 0
 
     def initial_state(self) -> TrainState:
         """Returns the state at step 0 on the run's devices."""

@@ -23,7 +23,7 @@ from jaxdec.models.adapters import flax_linen
 from jaxdec.models.pure import Pure, take_apart, with_master_weights
 from jaxdec.models.sharding import shard_locally
 from jaxdec.run.build import build
-from jaxdec.workdir import array_names, base_model, best, stored
+from jaxdec.workdir import array_names, base_model, best, recalibrated, stored
 from jaxdec.workdir.frozen_files import has_frozen, read_frozen
 from jaxdec.workdir.stored import StoredState
 from jaxdec.workdir.stored_arrays import mean_of
@@ -88,7 +88,8 @@ def load(workdir: storage.PathLike, model: Any = None, *, trust_code: bool = Fal
     arrays = stored_models(folder, saved, pure)
     params, statistics = jax.tree.map(mean_of, arrays)
     shards = config.mesh.model or 1
-    if run is not None and config.recalibrate_batches:
+    statistics = recalibrated.read(folder, saved.step, statistics)
+    if run and run.program.recalibrate_batches and not recalibrated.is_saved(folder, saved.step):
         statistics = run.evaluator.create().recalibrate(shard_locally(params, shards), statistics)
     records, summary = metrics_until(folder, step)
     summary = {"steps": saved.step} | summary
@@ -117,12 +118,8 @@ def _split_as_saved(
         )
     model = model.load(0) if isinstance(model, EachNode) else model
     params, statistics = model_arrays(saved)
-    if statistics and config.recalibrate_batches:
-        raise ConfigError(
-            f"workdir={folder} has recalibrate_batches={config.recalibrate_batches}, which needs "
-            "the training data to recompute the mean model's batch statistics; repeat the "
-            "jaxdec.fit(...) call with this workdir, which resumes from the checkpoint"
-        )
+    if statistics:
+        recalibrated.check_saved(folder, saved.step, config.recalibrate_batches)
     trained, dtypes = array_names.named_leaves(params), saved.log().get("dtypes", {})
 
     # The statistics include parameters that the loss assigned to.

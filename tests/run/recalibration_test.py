@@ -8,9 +8,11 @@ import numpy as np
 import optax
 import pytest
 from flax import nnx
+from safetensors.numpy import load_file
 
 import jaxdec
 from jaxdec.run.evaluation.recalibration import recompute
+from jaxdec.tools.export import export
 
 BATCHES = np.random.default_rng(0).normal(5, 2, (4, 16, 3)).astype("f")
 
@@ -90,3 +92,51 @@ def test_the_rows_of_an_iterator_stay_together():
         **dict(nodes=2, batch_size=8, recalibrate_batches=2, steps=1, verbose=False),
     ).model
     np.testing.assert_allclose([model.mean[0], model.var[0]], [1, 0], atol=1e-4)
+
+
+def _centered(pair, x, train):
+    """The state is a moving average of w x, and a counter."""
+    (w, b), (mean, count) = pair
+    center = (w * x).mean() if train else mean
+    return (w - 3) ** 2 + b**2, {"center": center}, [0.99 * mean + 0.01 * center, count + 1]
+
+
+def _stateful():
+    return jaxdec.Stateful(
+        [np.ones((), "f"), np.ones((), "f")], [np.zeros((), "f"), np.zeros((), "i")]
+    )
+
+
+def test_a_schedule_free_model_gets_its_own_statistics_beside_a_counter():
+    optimizer = optax.contrib.schedule_free_sgd(0.1)
+    fields = dict(train=np.full(8, 5, "f"), nodes=2, batch_size=8, steps=4, verbose=False)
+    (w, _), (mean, count) = jaxdec.fit(_stateful(), _centered, optimizer=optimizer, **fields).model
+    np.testing.assert_allclose([mean, count], [5 * w, 4], rtol=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.weekly("each_node")
+@pytest.mark.parametrize("source", ["shared", "each_node"])
+def test_the_statistics_of_the_latest_batches_are_scored_loaded_and_exported(source, tmp_path):
+    def batches(rows):
+        return (np.full(rows, step, "f") for step in itertools.count())
+
+    def fit(**more):
+        train = batches(8) if source == "shared" else jaxdec.each_node(lambda _: batches(4))
+        fields = dict(test=np.ones(8, "f"), optimizer=optax.sgd(0.1), nodes=2, batch_size=8)
+        fields |= dict(steps=7, recalibrate_batches=3, checkpoint_every=2, workdir=tmp_path / "run")
+        return jaxdec.fit(_stateful(), _centered, train=train, verbose=False, **fields, **more)
+
+    def fail(model):
+        raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):  # The last step is saved, but not evaluated.
+        fit(scores=fail)
+    result = fit()
+    export(tmp_path / "run", tmp_path / "model.safetensors")
+    found = [x.model.state[0] for x in (result, fit(), jaxdec.load(tmp_path / "run", _stateful()))]
+    found += [result.summary["eval/center"], load_file(tmp_path / "model.safetensors")["state.0"]]
+    np.testing.assert_allclose(found, np.mean([4, 5, 6]) * result.model[0][0], rtol=1e-4)
+    (w, _), (mean, _) = jaxdec.load(tmp_path / "run/checkpoints/6", _stateful()).model
+    np.testing.assert_allclose(mean, np.mean([3, 4, 5]) * w, rtol=1e-4)
+    assert len(list((tmp_path / "run").glob("statistics.*"))) == 2

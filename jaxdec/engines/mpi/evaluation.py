@@ -35,8 +35,7 @@ class MpiEvaluation(Evaluation):
         self, params: PyTree, statistics: PyTree, weights: jax.Array | None = None
     ) -> tuple[PyTree, PyTree]:
         del weights  # They differ only on unbalanced graphs, which the MPI engines reject.
-        params, statistics = self._place(self._host_mean(params, statistics))
-        return params, self.recalibrate(params, statistics)
+        return self._place(self._host_mean(params, statistics))
 
     def _host_mean(self, params: PyTree, statistics: PyTree) -> PyTree:
         """Returns the parameters and batch statistics averaged over processes, in host memory.
@@ -45,7 +44,11 @@ class MpiEvaluation(Evaluation):
         """
         first = jax.tree.leaves(params)[0]
         if id(first) not in self._means:
-            self._means[id(first)] = _average(self._world, (params, statistics))
+            mean, statistics = _average(self._world, (params, statistics))
+            if self._recalibration:  # Each process may have other batches.
+                own = self.recalibrate(*self._place((mean, statistics)))
+                statistics = _average(self._world, jax.tree.map(lambda x: x[None], own))
+            self._means[id(first)] = mean, statistics
             weakref.finalize(first, self._means.pop, id(first))
         return self._means[id(first)]
 

@@ -64,7 +64,7 @@ def from_workdir(
     sources = [rank % saved.nodes for rank in range(world.size)]
     held = {sources[world.rank]: model(saved.read(like, sources))}
     params, statistics = with_maxima(world, model(saved.read(like, None)), *held.values())
-    if program.settings.recalibrate_batches:
+    if program.recalibrate_batches:
         placed = program.placement.replicate(params, program.state_specs.params)
         statistics = evaluator.create().recalibrate(placed, statistics)
     sees_all = all(world.rank in readers for _, readers in saved.locations)

@@ -183,7 +183,7 @@ class CallbackRunner:
             return
         if any_process(not log.has_evaluation(kept.step)):
             evaluation, stacked = self._evaluator.create(), self._stacked(kept)
-            if settings.recalibrate_batches:  # The scores are those of new statistics.
+            if self._program.recalibrate_batches:  # The scores are those of new statistics.
                 mean = jax.tree.map(to_host, evaluation.mean_model(*stacked))
                 self._keep(best.Best(kept.step, array_names.named_leaves(mean)))
             self._record(kept.step, evaluation(*stacked, kept.step), log.history)

@@ -17,6 +17,8 @@ from jaxdec.workdir import workdir
 def mark(run: Run, folder: storage.Path, *, has_other_task: bool) -> None:
     """Marks the log if the test data or loss have changed, or `fields` differ from config.json."""
     saved = workdir.read_config(folder, str(folder))
+    if saved["recalibrate_batches"] == run.program.recalibrate_batches:  # It may be the default.
+        saved["recalibrate_batches"] = run.config.recalibrate_batches
     if has_other_task or any(
         saved[field] != run.config[field] for field in fields(run.program, run.data)
     ):
@@ -35,7 +37,7 @@ def fields(program: Program, run_data: RunData) -> Iterator[str]:
     yield "eval_examples"
     if jax.tree.leaves(program.model.statistics):
         yield "recalibrate_batches"
-        if program.settings.recalibrate_batches:
+        if program.recalibrate_batches:
             yield "nodes"
     if run_data.dataset.own_test_sets:
         yield "nodes"

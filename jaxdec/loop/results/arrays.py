@@ -9,7 +9,7 @@ from flax.traverse_util import unflatten_dict
 
 from jaxdec import storage
 from jaxdec.loop.reporting.metrics import history_of, read_records
-from jaxdec.workdir import scale_state, stored
+from jaxdec.workdir import recalibrated, scale_state, stored
 from jaxdec.workdir.frozen_files import read_frozen
 from jaxdec.workdir.stored_arrays import mean_of
 from jaxdec.workdir.workdir import read_config, read_summary, split_path
@@ -25,7 +25,7 @@ class RunArrays:
     Attributes:
       step: The step of the newest checkpoint.
       params: The trained parameters, averaged over nodes.
-      statistics: The model's state, such as BatchNorm statistics, averaged over nodes.
+      statistics: The model's state, such as BatchNorm statistics, averaged or recalibrated.
       frozen: The parameters that were not trained.
       history: Each metric as `{step: value}`.
       summary: The final scores. Empty if the run has not finished.
@@ -80,7 +80,7 @@ def load_arrays(workdir: storage.PathLike) -> RunArrays:
     return RunArrays(
         step=saved.step,
         params=params,
-        statistics=statistics,
+        statistics=recalibrated.read(folder, saved.step, statistics),
         frozen=read_frozen(folder) or {},
         history=history_of(records),
         summary=summary,

@@ -21,7 +21,7 @@ from jaxdec.run import device_memory
 from jaxdec.run.evaluator import Evaluator
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
-from jaxdec.workdir import array_names, transfer
+from jaxdec.workdir import array_names, recalibrated, transfer
 from jaxdec.workdir.first_host import Relayed
 from jaxdec.workdir.state import TrainState
 from jaxdec.workdir.stored import StoredState
@@ -90,6 +90,9 @@ def collect_result(
             mean = _to_host(_mean_model(run.evaluator, saved, arrays))
             gathered = _own_models(run.program, saved, read), mean
         nodes, mean = NodeModels(gathered[0], read), gathered[1]
+        if run.program.recalibrate_batches:
+            step = run.settings.steps if saved is None else saved.step
+            mean = mean[0], recalibrated.read(folder, step, mean[1])
     pure, shards = run.program.model, run.program.model_shards
     if shards > 1:
         pure = pure._replace(frozen=_to_host(pure.frozen))

@@ -19,7 +19,7 @@ from jaxdec.distributed.placement import REPLICATED, Placement
 from jaxdec.models.adapters.base import by_name, is_overwritten, picked, replaced
 from jaxdec.run.evaluation import own_tests, shared_tests
 from jaxdec.run.evaluation.eval_batches import row_count
-from jaxdec.run.evaluation.recalibration import recompute, rounds
+from jaxdec.run.evaluation.recalibration import recompute, unread_state
 from jaxdec.run.tasks.objective import REPORTED, WEIGHT, Objective
 from jaxdec.stacking import consensus_distance
 
@@ -41,9 +41,8 @@ class Evaluation:
       placement: The devices of the nodes.
       batches: The test batches, which must be iterable many times, or a dict with the batches
         of each named test set.
-      recalibration: Training batches without a node axis, on which the mean model recomputes its
-        batch statistics. If there are no batches, the nodes' statistics are only averaged.
-      microbatches: Into how many parts each of those batches is cut. A node computes one at a time.
+      recalibration: Returns the `rounds` of each training batch on which the mean model recomputes
+        its batch statistics. With None, the nodes' statistics are only averaged.
       specs: The PartitionSpecs of the parameters within a node. They also apply to the mean model.
       frozen_specs: The PartitionSpecs of the frozen parameters.
       node_metrics: What the nodes report on shared test sets: the metrics of their "own" models,
@@ -56,9 +55,8 @@ class Evaluation:
         objective: Objective,
         placement: Placement,
         batches: Iterable[PyTree] | Mapping[str, Iterable[PyTree]],
-        recalibration: Iterable[PyTree] = (),
+        recalibration: Callable[[], Sequence[list[PyTree]]] | None = None,
         *,
-        microbatches: int = 1,
         specs: PyTree = REPLICATED,
         frozen_specs: PyTree = REPLICATED,
         node_metrics: NodeMetrics = "own",
@@ -68,7 +66,8 @@ class Evaluation:
         self._node_metrics = node_metrics
         self._placement, self._at_step = placement, objective.at_step
         self.test_sets = batches if isinstance(batches, Mapping) else {"": batches}
-        self._recalibration = [rounds(x, microbatches, placement.n) for x in recalibration]
+        self._recalibration = recalibration
+        self._unread_state = functools.partial(unread_state, objective)
         self._model, self._specs, self._frozen_specs = objective.pure, specs, frozen_specs
 
         def scores(
@@ -139,7 +138,7 @@ class Evaluation:
     def recalibrate(self, params: PyTree, statistics: PyTree) -> PyTree:
         """Recomputes one model's batch statistics by forward passes on some training batches."""
         placement = self._placement
-        if not self._recalibration:
+        if self._recalibration is None or not (batches := self._recalibration()):
             return statistics
 
         def update(old: PyTree, stacked: PyTree) -> PyTree:
@@ -147,9 +146,10 @@ class Evaluation:
             batch = placement.put(stacked, rows)
             return self._recalibrate(params, placement.replicate(old), self._frozen, batch)
 
-        passes = list(itertools.chain(*self._recalibration))
+        passes = list(itertools.chain(*batches))
+        unread = functools.partial(self._unread_state, jax.tree.map(lambda x: x[0], passes[0]))
         start = self._for_each_node(placement.replicate(statistics))
-        found = recompute(update, start, passes, per_batch=len(self._recalibration[0]))
+        found = recompute(update, start, passes, len(batches[0]), unread)
         return self._mean_statistics(placement.replicate(found))
 
     def lower(

@@ -1,7 +1,7 @@
 """Recomputes batch statistics, whatever the framework and the momentum of their layers."""
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 import jax
 import jax.numpy as jnp
@@ -10,23 +10,24 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.errors import warn
 from jaxdec.models.adapters.base import by_name, replaced
+from jaxdec.run.tasks.objective import Objective
+from jaxdec.xla import internals
 
 _Named = dict[str, np.ndarray]
 _NEGLIGIBLE = 0.05  # The weight that the old statistics may keep without a warning.
 
 
-def pooled(batch: PyTree, microbatches: int, *, mixes: bool) -> PyTree:
+def pooled(batch: PyTree, microbatches: int) -> PyTree:
     """Joins the batches of all nodes, which have the shape [nodes, rows, ...].
 
-    With `mixes`, each of the `microbatches` gets evenly spaced rows, and so data of several nodes.
+    Each of the `microbatches` gets evenly spaced rows, and so data of several nodes.
 
-    >>> pooled(np.arange(8).reshape(2, 4), microbatches=4, mixes=True).tolist()
+    >>> pooled(np.arange(8).reshape(2, 4), microbatches=4).tolist()
     [0, 4, 1, 5, 2, 6, 3, 7]
     """
 
     def join(x: np.ndarray) -> np.ndarray:
-        if mixes:
-            x = x.reshape(-1, microbatches, *x.shape[2:]).swapaxes(0, 1)
+        x = x.reshape(-1, microbatches, *x.shape[2:]).swapaxes(0, 1)
         return x.reshape(-1, *x.shape[2:])
 
     return jax.tree.map(join, batch)
@@ -41,10 +42,24 @@ def rounds(batch: PyTree, microbatches: int, nodes: int) -> list[PyTree]:
 
     def group(first: int, x: np.ndarray) -> np.ndarray:
         x = x.reshape(microbatches, -1, *x.shape[1:])
-        return np.broadcast_to(x[first : first + nodes], (nodes, *x.shape[1:]))
+        return x[np.arange(first, first + nodes) % microbatches]
 
     firsts = range(0, microbatches, nodes)
     return [jax.tree.map(functools.partial(group, first), batch) for first in firsts]
+
+
+def unread_state(objective: Objective, batch: PyTree) -> set[str]:
+    """Returns the names of the state on which the test metrics of such a batch do not depend."""
+
+    def scores(statistics: PyTree, params: PyTree, frozen: PyTree, batch: PyTree) -> PyTree:
+        return objective(params, statistics, frozen, batch, jax.random.key(0), train=False)[1]
+
+    pure = objective.pure
+    traced = jax.make_jaxpr(scores)(pure.statistics, pure.params, pure.frozen, batch)
+    is_read = dict(
+        zip(by_name(pure.statistics), internals.dce_jaxpr(traced.jaxpr)[1], strict=False)
+    )
+    return {name for name in is_read if not is_read[name]}
 
 
 def recompute(
@@ -52,13 +67,15 @@ def recompute(
     statistics: PyTree,
     batches: Sequence[PyTree],
     per_batch: int = 1,
+    unread: Callable[[], Collection[str]] = tuple,
 ) -> PyTree:
     """Returns the mean statistics of `batches`, given a forward pass `update(statistics, batch)`.
 
     A moving average turns s into m s + (1 − m) b, where b is the batch's statistic. A pass from a
     huge s therefore reveals the momentum m, and a pass from 0 reveals b. If any state follows
     another rule, as with a counter for bias correction, the batches only continue the old state.
-    `per_batch` of them make up one of the `recalibrate_batches`.
+    The exception is the state that `unread` names, such as a seed, which stays as it is.
+    `per_batch` of the batches make up one of the `recalibrate_batches`.
     """
     old = by_name(statistics)
 
@@ -84,7 +101,8 @@ def recompute(
         error = abs(momenta[k] * start[k] + low[k] - new[k])
         return bool(np.all(error <= 8 * float(floats[k].eps) * (abs(start[k]) + abs(low[k]))))
 
-    if all(k in momenta and is_moving_average(k) for k in changed):
+    others = set(changed) - momenta.keys()
+    if all(map(is_moving_average, momenta)) and (not others or others.issubset(unread())):
         for batch in batches[1:]:
             low = jax.tree.map(np.add, low, after(zeros, batch))
         return filled({k: low[k] / len(batches) / (1 - m) for k, m in momenta.items()})
