@@ -188,12 +188,12 @@ class Program:
         Those of absent nodes are stale, and under a schedule-free optimizer they belong to other
         weights than the model's.
         """
-        if not self.objective.batch_statistics:
-            return 0
-        if self.settings.recalibrate_batches or self.settings.participation < 1:
-            return self.settings.recalibrate_batches or RECALIBRATE_BATCHES
-        names = array_names.named_leaves(self.abstract_state())
-        return RECALIBRATE_BATCHES if evaluation_point.sources(names) else 0
+        if self.settings.recalibrate_batches or not self.objective.batch_statistics:
+            return (
+                self.settings.recalibrate_batches if jax.tree.leaves(self.model.statistics) else 0
+            )
+        is_schedule_free = evaluation_point.sources(array_names.named_leaves(self.abstract_state()))
+        return RECALIBRATE_BATCHES if is_schedule_free or self.settings.participation < 1 else 0
 
     def initial_state(self) -> TrainState:
         """Returns the state at step 0 on the run's devices."""

@@ -185,7 +185,7 @@ class StoredState:
         They are the run's masses, or the weights of a push-sum algorithm such as `sgp`.
         """
         if masses := self.log().get("masses"):
-            return np.array(masses, np.float32)
+            return np.array(masses)
         weights = push_weights(self._opened[0].get("opt_state"), self._opened[0]["params"])
         if weights is None or not self.log().get("pushes", True):
             return None
