@@ -96,14 +96,15 @@ def test_a_drawn_layout_scores_as_a_plain_loop(lift, draw, monkeypatch):
     )
     @hypothesis.given(
         name=st.sampled_from(list(COUPLED)),
-        nodes=st.sampled_from([4, 2, 1]),
+        nodes=st.sampled_from([16, 4, 1]),
         devices=st.sampled_from([2, 1] if lift == "mesh" else [1]),
         accumulate=st.sampled_from([2, 1]),
         eval_batch=st.sampled_from([None, 20]),
     )
     def check(name, nodes, devices, accumulate, eval_batch):
-        layout = dict(nodes=nodes, lift=lift, mesh={"data": devices}, accumulate=accumulate)
-        found = evaluate(COUPLED[name], DATA, batch_size=16, eval_batch=eval_batch, **layout)
+        mesh = {"node": 4} if nodes == 16 and lift == "mesh" else {"data": devices}
+        layout = dict(nodes=nodes, lift=lift, mesh=mesh, accumulate=accumulate)
+        found = evaluate(COUPLED[name], DATA, batch_size=32, eval_batch=eval_batch, **layout)
         expected = plain_loop(COUPLED[name], DATA, eval_batch or 32)
         for metric in ("eval/loss", "eval/loss_nodes"):
             np.testing.assert_allclose(found[metric], expected, rtol=1e-4, atol=1e-6)
