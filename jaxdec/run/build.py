@@ -13,7 +13,6 @@ from ml_collections import ConfigDict
 from jaxdec import data, limits, nodes
 from jaxdec._typing import PyTree
 from jaxdec.config import communication, factories, sharing, validate
-from jaxdec.config.completion import changed, frozen
 from jaxdec.config.settings import BuiltinData, Settings, resolve, resolve_data
 from jaxdec.config.task import Task, load
 from jaxdec.console import screen
@@ -41,8 +40,6 @@ from jaxdec.run.tasks.objective import WEIGHT, Objective
 from jaxdec.run.tasks.tracing import objective
 from jaxdec.run.tasks.used_columns import columns_read
 from jaxdec.topology import isolated
-
-RECALIBRATE_BATCHES = 10  # If nodes are absent, and the config sets none.
 
 
 def build(
@@ -139,9 +136,6 @@ def build(
             has_infinite = initializes_infinite(made.pure, placement, specs)
             made = dataclasses.replace(made, has_infinite=has_infinite)
     settings, made = model_needs.matched(settings, made)
-    if trains and settings.participation < 1:
-        settings = _recalibrating(settings, made, dataset)
-        config = settings.config
     gossip = _gossip(settings, made, placement, specs)
     if like is not None and _without_seed(like.config) == _without_seed(settings.config):
         algorithm = dataclasses.replace(like.program.algorithm, settings=settings)
@@ -191,21 +185,6 @@ def _searches_from_mixed_weights(algorithm: Algorithm) -> bool:
     named = algorithm.settings.algorithm
     is_default = named.name == factories.DECENTRALIZED and named.order is None
     return is_default and algorithm.sync is None and "value_fn" in algorithm.extra_args
-
-
-def _recalibrating(
-    settings: Settings, made: Objective, dataset: data.Dataset | sources.UserData
-) -> Settings:
-    """Lets the mean model recompute its batch statistics, since those of absent nodes are stale."""
-    if settings.recalibrate_batches or not made.batch_statistics:
-        return settings
-    if isinstance(dataset, sources.UserData) and dataset.is_stream:
-        raise ConfigError(
-            f"config.participation={settings.participation} needs to reread training batches for "
-            "the mean model's batch statistics, but train is an iterator; use an indexable dataset"
-        )
-    config = frozen(changed(settings.config, recalibrate_batches=RECALIBRATE_BATCHES))
-    return dataclasses.replace(settings, config=config, recalibrate_batches=RECALIBRATE_BATCHES)
 
 
 def _model_name(settings: Settings, task: Task) -> str:

@@ -172,9 +172,9 @@ class Program:
     @functools.cached_property
     def masses(self) -> np.ndarray | None:
         """The weights of the nodes' losses, unless they are equal. All processes ask together."""
-        if self.given_rounds is None or self.settings.weight_nodes == "equal":
+        if self.given_rounds is None or self.pushes:
             return None
-        sizes = np.asarray(self.given_rounds._sizes(), np.float32)
+        sizes = np.asarray(self.given_rounds.masses, float)
         return None if (sizes == sizes[0]).all() else sizes
 
     def node_weights(self, state: TrainState) -> Any:

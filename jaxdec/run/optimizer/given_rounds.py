@@ -75,6 +75,12 @@ class GivenRounds:
         self._is_fedavg = settings.outer.name == "fedavg"
         self._latest: dict[int, tuple[int, Graph]] = {}  # A round and its graph, by period.
 
+    @functools.cached_property
+    def masses(self) -> np.ndarray:
+        """How much each node's loss counts, whether or not the node is present."""
+        settings = self._settings
+        return self._sizes() if settings.weight_nodes == "examples" else np.ones(settings.nodes)
+
     def present(self, step: int) -> np.ndarray:
         """Returns whether each node takes part in a step. Local steps share one draw."""
         settings, n = self._settings, self._settings.nodes
@@ -90,7 +96,7 @@ class GivenRounds:
         periods = self._pattern.periods if settings.graph_is_data else ()
         graphs = {every: self._graph(step, every) for every in periods}
         if settings.has_masses:
-            sizes = self._sizes() if settings.weight_nodes == "examples" else 1.0
+            sizes = self.masses
             mass = np.asarray(self.present(step) * sizes / np.mean(sizes), jnp.result_type(float))
         return Round(graphs.pop(1, None), mass, graphs)
 
