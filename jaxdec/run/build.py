@@ -213,8 +213,9 @@ def make_algorithm(
             "the model or loss uses axis_name='node', and the bytes sent leave out what it sends "
             "over that axis; to compare methods by their bytes, use axis_name=None"
         )
-    may_average_gradients = settings.algorithm.name in (*factories.ALL_REDUCING, factories.OWN)
-    extra_args = (WEIGHT,) if may_average_gradients and WEIGHT in objective.metrics else ()
+    may_average_gradients = not settings.algorithm.gossips or settings.algorithm.is_method
+    is_weighted = WEIGHT in objective.metrics or settings.config.node_microbatches is not None
+    extra_args = (WEIGHT,) if may_average_gradients and is_weighted else ()
     exchange = model_needs.exchange(settings, objective)
     algorithm = Algorithm(
         settings, None, None, extra_args, settings.sync, own_outer, exchange=exchange

@@ -42,7 +42,6 @@ def make_gradient(
     with_value: bool = False,
     shares: Shares | None = None,
     axes: str | tuple[str, ...] = "node",
-    scaled: bool = False,
 ) -> Gradient:
     """Returns a function that computes one node's metrics and gradient on a batch.
 
@@ -65,8 +64,6 @@ def make_gradient(
       shares: Each node's own number of microbatches. The function then takes padded microbatches
         and their keys in place of a batch and a key, and must be mapped over the nodes.
       axes: The names of the mapped axes that enumerate the nodes.
-      scaled: Whether the gradient and `VALUE` are multiplied by the node's count in `shares`, over
-        `accumulate`. Their mean over the nodes is then that of equal shares.
     """
     if with_value:
         objective = _reporting_value(objective)
@@ -116,10 +113,6 @@ def make_gradient(
         has_loop = count is not None or accumulate > 2 or not peels
         zeros = _zeros(objective, microbatches, params) if has_loop else None
         (metrics, grads), statistics, mixed = fold(fixed, (zeros, statistics, mixed), loops=loops)
-        if count is not None and scaled:
-            value = {VALUE: metrics[VALUE]} if with_value else {}
-            value, grads = jax.tree.map(lambda x: x * count / accumulate, (value, grads))
-            metrics |= value
         return _cast_gradients((metrics, grads), params), statistics, mixed
 
     def with_changes(params: PyTree, statistics: PyTree, *args: Any) -> Any:

@@ -102,11 +102,11 @@ def make_node_step(
         batch's token count. It may also list `STEP`, the run's step, `NODE`, the node's index,
         `ASSIGNED`, the changes that the loss made to the parameters, and `MODEL_STATE`.
       shares: Each node's own number of microbatches. The batch then comes from `shares.deal`.
-        Unless `tx` gets "weight", a node's gradient counts in proportion to its share.
+        If the loss reports no "weight", that is the node's share.
       may_search: Whether `tx` may call "value_fn" in a loop or branch that differs between nodes.
       identity: The index of the node, if the mapped axes do not enumerate all nodes.
     """
-    sharing: Any = {"shares": shares, "axes": axes, "scaled": WEIGHT not in extra_args}
+    sharing: Any = {"shares": shares, "axes": axes}
     if objective.assigned or objective.has_infinite or MODEL_STATE in extra_args:
         overlapped = None  # It would send only the parameters, and before `tx` has prepared them.
     interleave: Any = {} if overlapped is None else {"interleave": overlapped.interleave}
@@ -142,6 +142,8 @@ def make_node_step(
             (metrics, grads), statistics, mixed = gradient(*given, overlapped.mix(phase, shared))
             params, after_exchange = overlapped.exchanged(state.params, mixed)
             update = after_exchange.update
+        if shares is not None:  # An all-reduce and the logged means count each microbatch once.
+            metrics.setdefault(WEIGHT, shares.count(axes) / accumulate)
         offered = {
             "value": metrics.pop(VALUE, None),
             "grad": grads,
@@ -159,8 +161,6 @@ def make_node_step(
         if MODEL_STATE in extra_args:
             updates, exchanged = updates
             statistics = replaced(statistics, exchanged)
-        if shares is not None:  # The logged means count each microbatch once.
-            metrics.setdefault(WEIGHT, shares.count(axes) / accumulate)
         outputs = {f"train/{name}_nodes": x for name, x in metrics.items()}
         outputs["train/gradient_norm_nodes"] = _norm(grads)
         params = optax.apply_updates(params, updates)

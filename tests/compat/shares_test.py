@@ -17,4 +17,6 @@ def test_the_run_resumes_and_uses_each_example_once(counts, tmp_path, capsys):
     folder = shutil.copytree(SAVED / "run", tmp_path / "run")
     result = runpy.run_path(SAVED / "programs.py")["fit"](folder, counts)
     assert "checkpoint of step 2" in capsys.readouterr().out
-    np.testing.assert_allclose(result.model, 1, rtol=1e-6)
+    # Since the checkpoint, a use adds 2 over its node's count.
+    expected = [2 / 3] * 12 + [1] * 16 + [2] * 4 if counts else 1
+    np.testing.assert_allclose(np.sort(result.model), expected, rtol=1e-6)

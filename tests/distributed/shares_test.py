@@ -33,5 +33,6 @@ def test_two_processes_measure_and_use_each_example_once(tmp_path):
     command = [sys.executable, "-m", "jaxdec", "launch", "--processes=2", "--devices=1", script]
     output = subprocess.check_output([*command, tmp_path / "run"], text=True, timeout=runs.HANGS)
     assert output.count("node_microbatches=(3, 1)") == 1
-    np.testing.assert_allclose(json.loads(output.partition("uses:")[2].splitlines()[0]), 1)
+    uses = json.loads(output.partition("uses:")[2].splitlines()[0])
+    np.testing.assert_allclose(sorted(uses), [2 / 3] * 24 + [2] * 8, rtol=1e-6)  # 2 / the count.
     assert runs.summary(tmp_path / "run")["node_microbatches"] == [3, 1]
