@@ -223,7 +223,6 @@ class State:
         gradient = np.array([*map(self.problem.gradient, self.x, values)])
         if setting.shares:
             gradient = np.array([self.problem.gradient(row, values[0]) for row in self.x])
-            gradient *= np.array(setting.shares)[:, None] / np.mean(setting.shares)
         rate = setting.rate / (1 + 0.1 * t * setting.rate_decays)
         step, models, options = ALGORITHMS[self.problem.algorithm]
         if self.problem.algorithm == "choco":
