@@ -14,6 +14,7 @@ from jaxdec._typing import PyTree
 _ALIGNMENT = 64
 # Spreads node indices over all bits, so that no node gets a neighbouring seed such as `key=1`.
 _SPREAD = 0x9E3779B9
+_SEED_SPREAD = 0x85EBCA6B  # The same for the run's seed.
 
 
 def is_key(x: Any) -> bool:
@@ -26,9 +27,10 @@ def shape_and_dtype(x: Any) -> tuple[Any, Any]:
     return getattr(x, "shape", ()), getattr(x, "dtype", type(x))
 
 
-def key_mask(node: Any) -> jax.Array:
-    """Returns the bits in which a node's PRNG keys differ from those of node 0."""
-    return jnp.asarray(node).astype(jnp.uint32) * jnp.uint32(_SPREAD)
+def key_mask(node: Any, seed: Any = 0) -> jax.Array:
+    """Returns the bits in which a node's PRNG keys differ from those of node 0 with seed 0."""
+    of_seed = jnp.uint32(seed % 2**32 if isinstance(seed, int) else seed) * jnp.uint32(_SEED_SPREAD)
+    return jnp.asarray(node).astype(jnp.uint32) * jnp.uint32(_SPREAD) + of_seed
 
 
 def tree_bytes(tree: PyTree) -> int:

@@ -132,6 +132,9 @@ class _Problem:
         grads = self._unravel(curvature * (x - target))
         offered = {keywords.STEP: t, "value": value_fn(params), "grad": grads}
         offered |= dict.fromkeys(keywords.FUNCTIONS, value_fn)
+        offered[keywords.NODE_KEY] = jax.random.fold_in(
+            jax.random.key(t), jax.lax.axis_index("node")
+        )
         extra = {"phase": phase, "key": jax.random.key(t)} | {name: offered[name] for name in args}
         updates, state = self._tx.update(grads, state, params, **extra)
         return ravel_pytree(optax.apply_updates(params, updates))[0], state

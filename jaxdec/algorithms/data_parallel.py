@@ -78,7 +78,7 @@ def data_parallel(
             # that all nodes take the same number of iterations.
             state, params = _agreed((state, params), gossip)
             updates = updates if rounded is None else _agreed(updates, gossip)
-        pooled = {"value": value, "grad": updates}
+        pooled = {"value": value, "grad": updates, keywords.NODE_KEY: extra.get("key")}
         extra = {k: pooled.get(k, x) for k, x in extra.items() if k not in ("phase", "key")}
         extra = keywords.with_functions(extra, pooled_fn)
         updates, state = tx.update(updates, state, params, **extra)

@@ -11,7 +11,7 @@ import optax
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import blocks, keywords
 from jaxdec.algorithms.averaging import divided_by_weight, mean_gradients, mean_value
-from jaxdec.algorithms.keywords import STEP
+from jaxdec.algorithms.keywords import NODE_KEY, STEP
 from jaxdec.errors import warn
 from jaxdec.gossip import Gossip, rows, stacked
 from jaxdec.xla import step_check
@@ -137,6 +137,7 @@ def delayed_allreduce(
         def applied(inputs: PyTree, wrapped: optax.OptState, x: optax.Params, age: int) -> Any:
             keywords = {name: each for name, each in extra.items() if name not in ("phase", "key")}
             ours = {"grad": inputs[0], "value": inputs[1], STEP: extra.get(STEP, 0) - age}
+            ours[NODE_KEY] = extra.get("key")  # All nodes must take the same step.
             keywords |= {name: ours[name] for name in ours.keys() & keywords.keys()}
             return tx.update(inputs[0], wrapped, x, **keywords)
 

@@ -19,11 +19,18 @@ import optax
 from jaxdec.errors import ConfigError
 
 STEP = "step"
+NODE_KEY = "node_key"  # Unlike `key`, it differs between nodes.
 FUNCTIONS = "value_fn", "obj_fn"  # What line searches and Sophia call the loss of the parameters.
 _OF_LOSS = ((), ("value",), ("obj_fn",), ("value", "grad", "value_fn"))
-CHOICES = (*_OF_LOSS, *((STEP, *names) for names in _OF_LOSS))
+_OF_RUN = ((), (STEP,), (NODE_KEY,), (STEP, NODE_KEY))
+CHOICES = tuple(of_run + of_loss for of_run in _OF_RUN for of_loss in _OF_LOSS)
 # What an update may raise if a keyword is missing, or if it expects other parameters.
 MISMATCHES = (AssertionError, AttributeError, LookupError, TypeError, ValueError)
+
+
+def node_key(key: jax.Array) -> jax.Array:
+    """Returns the value of `NODE_KEY`, given the PRNG key that the node's loss gets."""
+    return jax.random.fold_in(key, 2**31 - 1)  # A loss would fold in small numbers.
 
 
 def with_functions(extra: dict[str, Any], wrap: Callable[[Any], Any]) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdec import data, nodes
 from jaxdec._typing import PyTree
+from jaxdec.algorithms.keywords import NODE_KEY, node_key
 from jaxdec.config.communication import worker_options
 from jaxdec.models.adapters.base import is_key
 from jaxdec.run.gradient import VALUE, make_gradient
@@ -92,9 +93,8 @@ def take_model(state: TrainState) -> Model:
 
 def update_keywords(program: Program) -> list[str]:
     """Returns the keywords of the optimizer's `update` that are computed with the gradient."""
-    return [
-        name for name in ("value", NODE, ASSIGNED, WEIGHT) if name in program.algorithm.extra_args
-    ]
+    offered = "value", NODE, NODE_KEY, ASSIGNED, WEIGHT
+    return [name for name in offered if name in program.algorithm.extra_args]
 
 
 def make_pure_gradient(program: Program) -> Callable[..., tuple[PyTree, PyTree, PyTree]]:
@@ -118,12 +118,13 @@ def make_pure_gradient(program: Program) -> Callable[..., tuple[PyTree, PyTree, 
         key = jax.random.fold_in(jax.random.key(settings.seed), number)
         key = jax.random.fold_in(key, worker)
         frozen = program.objective.at_step(frozen, number)
-        statistics = program.objective.toggled(statistics, worker)
+        statistics = program.objective.reseeded(statistics, worker, settings.seed)
         (metrics, grads), statistics, _ = gradient(params, statistics, frozen, batch, key)
-        statistics = program.objective.toggled(statistics, worker)
+        statistics = program.objective.reseeded(statistics, worker, settings.seed, back=True)
         metrics = {**metrics, "gradient_norm": optax.tree.norm(grads)}
         offered: dict[str, Any] = {NODE: worker, WEIGHT: metrics.get(WEIGHT)}
         offered |= {"value": metrics.pop(VALUE, None), ASSIGNED: metrics.pop(ASSIGNED, None)}
+        offered[NODE_KEY] = node_key(key) if NODE_KEY in keywords else None
         if keywords:
             grads = grads, {name: offered[name] for name in keywords}
         return replicate_outputs((metrics, grads, statistics), settings.mesh.data)

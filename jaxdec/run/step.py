@@ -10,7 +10,7 @@ import numpy as np
 import optax
 
 from jaxdec._typing import PyTree
-from jaxdec.algorithms.keywords import FUNCTIONS, STEP
+from jaxdec.algorithms.keywords import FUNCTIONS, NODE_KEY, STEP, node_key
 from jaxdec.gossip import Delivered, Gossip
 from jaxdec.models.adapters.base import by_name, replaced
 from jaxdec.run.gradient import VALUE, Interleave, Mix, make_gradient, make_value_fn
@@ -100,7 +100,7 @@ def make_node_step(
       extra_args: Which of "value", "grad", "value_fn", "obj_fn" and "weight" to pass to
         `tx.update`. The first four are as in optax. "weight" is a metric of the loss, such as the
         batch's token count. It may also list `STEP`, the run's step, `NODE`, the node's index,
-        `ASSIGNED`, the changes that the loss made to the parameters, and `MODEL_STATE`.
+        `ASSIGNED`, the changes that the loss made to the parameters, `NODE_KEY` and `MODEL_STATE`.
       shares: Each node's own number of microbatches. The batch then comes from `shares.deal`.
         If the loss reports no "weight", that is the node's share.
       may_search: Whether `tx` may call "value_fn" in a loop or branch that differs between nodes.
@@ -127,13 +127,12 @@ def make_node_step(
     ) -> tuple[TrainState, dict[str, jax.Array]]:
         if isinstance(phase, tuple):
             phase = jnp.asarray(phase)[state.step % len(phase)]
-        key, shared = _keys(seed, state.step, axes)
-        if shares is not None:
-            key = _microbatch_keys(seed, state.step, axes, shares)
+        own, shared = _keys(seed, state.step, axes)
+        key = own if shares is None else _microbatch_keys(seed, state.step, axes, shares)
         node: Any = identity
         if identity is None and (NODE in extra_args or objective.advanced_keys):
             node = jax.lax.axis_index(axes)
-        statistics = objective.toggled(state.statistics, node)
+        statistics = objective.reseeded(state.statistics, node, seed)
         given = state.params, statistics, objective.at_step(frozen, state.step), batch, key
         if overlapped is None:
             (metrics, grads), statistics, params = gradient(*given)
@@ -153,6 +152,7 @@ def make_node_step(
             WEIGHT: metrics.get(WEIGHT),
             ASSIGNED: metrics.pop(ASSIGNED, None),
             NODE: node,
+            NODE_KEY: node_key(own) if NODE_KEY in extra_args else None,
         }
         extra = {"phase": phase, "key": shared} | {name: offered[name] for name in extra_args}
         if isinstance(objective, MeshObjective) and objective.orders_products:
@@ -164,7 +164,7 @@ def make_node_step(
         outputs = {f"train/{name}_nodes": x for name, x in metrics.items()}
         outputs["train/gradient_norm_nodes"] = _norm(grads)
         params = optax.apply_updates(params, updates)
-        statistics = objective.toggled(statistics, node)
+        statistics = objective.reseeded(statistics, node, seed, back=True)
         return TrainState(state.step + 1, params, statistics, opt_state), outputs
 
     return node_step

@@ -188,6 +188,51 @@ def test_keys_that_advance_differ_by_node_also_after_a_restore(tmp_path):
     assert [len(set(history[f"train/{x}_nodes"][3])) for x in ("moving", "fixed")] == [3, 1]
 
 
+def draws_from_state(pair, x, key):
+    """Each metric is drawn from the state of its name."""
+    state = pair.state
+    raw, used = jax.random.split(state["raw"])
+
+    def sample(carry, _):
+        return carry + np.uint32([0, 1]), jax.random.normal(carry)
+
+    pair_of_keras, scanned = jax.lax.scan(sample, state["keras"], length=2)
+    drawn = {
+        "raw": jax.random.normal(used),
+        "keras": scanned.sum(),
+        "seed": jax.jit(lambda seed: jax.random.gamma(jax.random.key(seed), 2.0))(state["seed"]),
+        "fixed": jax.random.normal(state["fixed"]),
+        "schedule": jax.random.normal(jax.random.key(state["schedule"])) / (1 + state["schedule"]),
+        "folded": jax.random.normal(jax.random.fold_in(key, state["folded"])),
+    }
+    new = {name: state[name] + 1 for name in ("seed", "schedule", "folded", "table")}
+    return pair.model, drawn, state | new | {"raw": raw, "keras": pair_of_keras}
+
+
+def with_seeds():
+    state = dict.fromkeys(["raw", "keras", "fixed", "table"], jax.random.PRNGKey(7))
+    return jaxdec.Stateful(jnp.ones(()), state | dict.fromkeys(["seed", "schedule", "folded"], 0))
+
+
+@pytest.mark.oldest
+def test_seeds_are_found_by_their_use():
+    found = objective(with_seeds(), draws_from_state, X).advanced_keys
+    assert found == {"state.raw", "state.keras", "state.seed"}
+
+
+@pytest.mark.slow
+def test_raw_keys_and_seeds_differ_by_node_and_by_the_seed_of_the_run():
+    fields = {"nodes": 2, "steps": 2, "log_every": 1}
+    results = [fit(with_seeds(), draws_from_state, SGD, seed=seed, **fields) for seed in (0, 1)]
+    _, _, state = draws_from_state(with_seeds(), X, jax.random.key(0))
+    _, plain, _ = draws_from_state(jaxdec.Stateful(0, state), X, jax.random.key(0))
+    for name, count in {"raw": 4, "keras": 4, "seed": 4, "fixed": 1, "schedule": 1}.items():
+        drawn = np.ravel([each.history[f"train/{name}_nodes"][2] for each in results])
+        assert len(set(drawn)) == count
+        assert drawn[0] == pytest.approx(float(plain[name]), rel=1e-5)
+    assert results[1].node(1).state["keras"].tolist() == [0, 11]
+
+
 class Sampler(nn.Module):
     @nn.compact
     def __call__(self, x, _):

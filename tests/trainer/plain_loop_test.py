@@ -150,6 +150,45 @@ def test_replicas_stay_identical_with_all_reduce(optimizer, fields):
     np.testing.assert_array_equal(others, [first] * 2)
 
 
+@pytest.mark.parametrize("wrap", [decentralize, data_parallel])
+def test_registering_a_method_does_not_change_its_noise(wrap, monkeypatch):
+    monkeypatch.setitem(
+        jaxdec.algorithms.NAMES, "noisy", lambda gossip, learning_rate: wrap(NOISY, gossip)
+    )
+    rows = noise("noisy", **ALONE)
+    close(rows[0], noise_loop(NOISY))
+    if wrap is decentralize:
+        assert_independent(rows, variance=4)
+    else:
+        np.testing.assert_array_equal(rows[1:], rows[:-1])
+
+
+def of_node_key():
+    def update(grads, state, params, *, node_key):
+        return optax.tree.random_like(node_key, grads), state
+
+    return optax.GradientTransformation(lambda _: (), update)
+
+
+@pytest.mark.slow
+@pytest.mark.weekly("local_steps", "delayed")
+@pytest.mark.parametrize(
+    "fields",
+    [
+        pytest.param({"lift": "mesh"}, id="mesh"),
+        pytest.param({"local_steps": 2, "outer": "local_sgd"}, id="local_steps"),
+        pytest.param({"algorithm": "allreduce"}, id="allreduce"),
+        pytest.param({"algorithm": {"name": "allreduce", "delayed": True}}, id="delayed"),
+    ],
+)
+def test_node_key_differs_by_node_and_step_except_in_an_all_reduce(fields):
+    if "algorithm" in fields:
+        rows = noise(of_node_key(), **fields)
+        np.testing.assert_array_equal(rows[1:], rows[:-1])
+    else:
+        assert_independent(noise(of_node_key(), **fields, **ALONE), variance=4)
+
+
 def test_nodes_draw_independent_noise_in_the_outer_optimizer():
     rows = noise(optax.sgd(1.0), local_steps=1, outer=NOISY, **ALONE)
     assert_independent(rows, variance=4)

@@ -207,8 +207,7 @@ class Algorithm:
             self.own(gossip, **more) if self.own else named.make(gossip, schedule)
         )
         if NODE in self.extra_args:
-            only_optax = self.settings.algorithm.name == factories.OWN
-            tx = optimizer_noise.independent(tx, only_optax=only_optax)
+            tx = optimizer_noise.independent(tx, only_optax=named.is_method)
         return tx if self.layout is None else self.layout.wrap(tx)
 
     def local_steps(self, gossip: Gossip) -> LocalSteps:
@@ -300,6 +299,7 @@ class Algorithm:
             STEP: jnp.int32(step) if STEP in self.extra_args else None,
             WEIGHT: jnp.ones(()),
             NODE: 0,
+            keywords.NODE_KEY: jax.random.key(0) if keywords.NODE_KEY in self.extra_args else None,
             ASSIGNED: assignments.no_changes(params, self.assigned) if self.assigned else None,
         }
         state = {} if self.exchange is None else {MODEL_STATE: self.exchange.zeros()}
@@ -375,17 +375,19 @@ class Algorithm:
                 "the optimizer takes obj_fn for second derivatives, which Flax's FP8 layers lack; "
                 "use another optimizer, or layers without FP8"
             )
-        is_noisy, all_reduces, exchange = draws and self.own is not None, False, self.exchange
+        is_noisy = draws and (self.own is not None or self.settings.algorithm.is_method)
+        all_reduces, exchange = False, self.exchange
         depends = is_noisy or objective.assigned or objective.overwritten or exchange is not None
         if not (depends or objective.has_infinite):
             return self  # A copy would trace its update again.
+        params = objective.pure.params
         if depends and self.sync is None:
-            all_reduces = averages_gradients(self, gossip, objective.pure.params)
+            all_reduces = averages_gradients(self, gossip, params)
         if all_reduces and objective.overwritten:
             maxima = objective.state_shapes(objective.overwritten)
             exchange = Exchange(exchange.averaged if exchange else {}, maxima)
         added = {
-            NODE: is_noisy and not all_reduces,
+            NODE: is_noisy and not (all_reduces or is_all_reducing_method(self, gossip, params)),
             ASSIGNED: objective.assigned,
             MODEL_STATE: exchange is not None,
         }
@@ -498,13 +500,17 @@ def _with_step(
 
 
 def averages_gradients(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> bool:
-    """Returns whether an algorithm averages over all nodes instead of gossiping.
-
-    A user's own algorithm does so if it communicates even on a graph without edges.
-    """
+    """Returns whether an algorithm is known to average over all nodes instead of gossiping."""
     name = algorithm.settings.algorithm.name
     if name != factories.OWN:
         return name in factories.ALL_REDUCING
+    return is_all_reducing_method(algorithm, gossip, params)
+
+
+def is_all_reducing_method(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> bool:
+    """Returns whether it is a user's method that communicates even on a graph without edges."""
+    if not algorithm.settings.algorithm.is_method or algorithm.sync is not None:
+        return False
     if algorithm.exchange is not None:
         algorithm = algorithm.inner
     if "ppermute" in algorithm.traits(gossip, params, 0).collectives:

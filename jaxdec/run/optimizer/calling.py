@@ -91,7 +91,8 @@ def _first_that_works(
     raise ConfigError(
         f"optimizer cannot update this model: {textwrap.shorten(str(errors[usual]), 250)} "
         "(check that optax masks and labels have the structure of the parameters, and that "
-        "update() requires no keywords other than step, value, grad, value_fn and obj_fn)"
+        "update() requires no keywords other than step, node_key, value, grad, value_fn and "
+        "obj_fn)"
     ) from errors[usual]
 
 

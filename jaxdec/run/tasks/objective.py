@@ -60,7 +60,7 @@ class Objective:
       overwritten: The names of the state that its gradient replaces, such as FP8 scales.
       learned: The names of the state that is computed from batches, and on which the training loss
         depends, such as a codebook or a recurrent carry. BatchNorm's is not among them.
-      advanced_keys: The names of the random keys in the state that training advances.
+      advanced_keys: The names of the random keys and seeds in the state that training advances.
       conjugates: Whether the optimizer expects the conjugate of a complex gradient.
       has_infinite: Whether the trained parameters begin with infinite entries.
       product_dtypes: The names of the dtypes that matrix products and convolutions take.
@@ -103,13 +103,18 @@ class Objective:
         arrays = picked(self.pure.statistics, names)
         return {name: jax.ShapeDtypeStruct(x.shape, x.dtype) for name, x in arrays.items()}
 
-    def toggled(self, statistics: PyTree, node: Any) -> PyTree:
-        """Converts a stored state to the one with the random keys of `node`, or back.
+    def reseeded(self, statistics: PyTree, node: Any, seed: Any, *, back: bool = False) -> PyTree:
+        """Converts a stored state to the one with the random keys of `node` and `seed`, or `back`.
 
         A state that is copied to several nodes thus gives each of them other random numbers.
         """
         keys = picked(statistics, self.advanced_keys)
-        return replaced(statistics, {name: x ^ key_mask(node) for name, x in keys.items()})
+        for name, x in keys.items():
+            mask = key_mask(node, seed).astype(x.dtype)
+            is_typed = self.pure.adapter is not None and name in self.pure.adapter.key_types
+            # A sum keeps the value of a seed that is also a counter.
+            keys[name] = x ^ mask if is_typed else x + (-mask if back else mask)
+        return replaced(statistics, keys)
 
     def at_step(self, frozen: PyTree, step: Any) -> PyTree:
         """Bundles `step` with the frozen parameters, if the loss takes the step number.

@@ -22,7 +22,7 @@ from jaxdec.models.adapters import flax_linen
 from jaxdec.models.adapters.base import by_name, is_key, is_overwritten, picked, replaced
 from jaxdec.models.pure import take_apart
 from jaxdec.models.stored_weights import StoredWeight, read_stored
-from jaxdec.run.tasks import assignments, learned_state
+from jaxdec.run.tasks import assignments, learned_state, seed_state
 from jaxdec.run.tasks.assignments import ASSIGNED
 from jaxdec.run.tasks.objective import (
     RETURNED_STATE,
@@ -218,11 +218,13 @@ def _inspected(found: Objective, batch: PyTree) -> Objective:
     given = pure.params, pure.statistics, pure.frozen, batch, jax.eval_shape(jax.random.key, 0)
     traced, shapes = jax.make_jaxpr(trace, return_shape=True)(*given)
     jaxpr, (written, _, metrics, after) = traced.jaxpr, shapes
-    _, old, _, examples, _ = jax.tree.unflatten(jax.tree.structure(given), jaxpr.invars)
+    _, old, _, examples, key = jax.tree.unflatten(jax.tree.structure(given), jaxpr.invars)
     structure = jax.tree.structure(shapes)
     _, value, _, new = jax.tree.unflatten(structure, jaxpr.outvars)
     old, new = by_name(old), by_name(new)
-    sources = assignments.sources(jaxpr) if written or adapter.key_types else jaxpr.outvars
+    seeds = seed_state.find(jaxpr, key, {name: (x, new[name]) for name, x in old.items()})
+    seeds = seeds.union(adapter.key_types)
+    sources = assignments.sources(jaxpr) if written or seeds else jaxpr.outvars
     pairs, _, _, passed_on = jax.tree.unflatten(structure, sources)
     kept = by_name(passed_on, is_leaf=lambda x: x is None)
     overwritten = frozenset(filter(is_overwritten, old))
@@ -236,7 +238,7 @@ def _inspected(found: Objective, batch: PyTree) -> Objective:
         assigned=frozenset(name for name, (x, y) in pairs.items() if x is not y),
         overwritten=overwritten,
         learned=learned_state.find(jaxpr, value, changes, jax.tree.leaves(examples)),
-        advanced_keys=frozenset(name for name in adapter.key_types if kept[name] is not old[name]),
+        advanced_keys=frozenset(name for name in seeds if kept[name] is not old[name]),
     )
 
 
