@@ -227,6 +227,7 @@ class Settings:
     needs_whole_step: bool = False
     shared_state: frozenset[str] = frozenset()  # The names of the state that the nodes average.
     has_infinite: bool = False  # Whether the trained parameters begin with infinite entries.
+    loss_weights: tuple[float, ...] = ()  # See `run.loss_weights`. Empty if the mixing has none.
 
     @property
     def traits(self) -> engine_table.Engine:
@@ -261,7 +262,7 @@ class Settings:
     @property
     def has_masses(self) -> bool:
         """Whether nodes can be absent, or count unequally. See `gossip.given.Given`."""
-        return self.participation != 1 or self.weight_nodes != "equal"
+        return self.participation != 1 or self.weight_nodes != "equal" or bool(self.loss_weights)
 
     @property
     def mixes_by_method(self) -> bool:
@@ -352,7 +353,9 @@ class BuiltinData(NamedTuple):
 
 
 def resolve(
-    config: ConfigDict, topology: Topology | Callable[[int], Any] | None = None
+    config: ConfigDict,
+    topology: Topology | Callable[[int], Any] | None = None,
+    loss_weights: tuple[float, ...] = (),
 ) -> Settings:
     """Converts a config to typed `Settings`.
 
@@ -363,7 +366,7 @@ def resolve(
     """
     config = completed(config)
     if callable(topology):
-        return _with_function(resolve(config), topology)
+        return _with_function(resolve(config, None, loss_weights), topology)
     is_redrawn = topology is None and random_graphs.redraw(config) == "step"
     topology = factories.make_topology(config) if topology is None else topology
     mesh, algorithm, workers = resolve_mesh(config), config.algorithm, config.asynchronous
@@ -393,6 +396,7 @@ def resolve(
         outer=resolve_outer(config),
         disable_passes=disable_passes,
         skip_batches=ranges.parse(config.skip_batches),
+        loss_weights=loss_weights,
     )
     settings = Settings(**fields)
     if is_redrawn and settings.algorithm.gossips:

@@ -143,6 +143,7 @@ def validate(
     abstract: bool = False,
     devices: Sequence[jax.Device] | None = None,
     graphs: Callable[[int], Any] | None = None,
+    loss_weights: tuple[float, ...] = (),
 ) -> tuple[Settings, BuiltinData | None]:
     """Validates a config, and converts it to typed `Settings`.
 
@@ -151,6 +152,7 @@ def validate(
       abstract: Whether to use only the shapes of the dataset, whose files then need not exist.
       devices: The devices available for a mesh. Defaults to `jax.devices()`.
       graphs: The topology, if it is a function of the step.
+      loss_weights: As in `Settings`.
 
     Returns:
       The resolved settings, and the built-in dataset, which is None for a custom task.
@@ -165,7 +167,7 @@ def validate(
             f"config.topology.name={factories.FUNCTION!r} marks a run whose graphs came from a "
             "function; pass that function to fit as topology, or choose a built-in topology"
         )
-    settings = resolve(config, graphs)
+    settings = resolve(config, graphs, loss_weights)
     _check_masses(settings)
     _check_unbalanced_graph(settings)
     _check_coarse_formats(settings)

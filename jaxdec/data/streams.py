@@ -1,6 +1,7 @@
 """Reads a user's iterator of batches, and splits each batch across nodes."""
 
 import collections
+import contextlib
 import functools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
@@ -40,6 +41,8 @@ class Stream:
         self._iterator, self._position = iter(source), 0
         self.is_skipping = False  # Whether `after` is reading batches that an earlier run used.
         self.latest = collections.deque[Batch](maxlen=0)  # Recalibration makes room for some.
+        self._early: dict[int, Batch | None] = {}  # What was read while `rewinding`, by step.
+        self._rewinds = False
 
     @functools.cached_property
     def first(self) -> Batch:
@@ -53,6 +56,19 @@ class Stream:
                 f"batch_size requires {self.rows}; change batch_size or the source's batch size"
             )
         return jax.tree.map(np.copy, first)
+
+    @contextlib.contextmanager
+    def rewinding(self) -> Iterator[None]:
+        """Keeps the first batches, which the block reads, so that `after` yields them again."""
+        self._rewinds = True
+        yield
+        self._rewinds, self._position = False, 0
+
+    def _next(self, step: int) -> Batch | None:
+        batch = self._early.pop(step) if step in self._early else self._read()
+        if self._rewinds:  # The source may reuse its arrays.
+            self._early[step] = jax.tree.map(np.copy, batch)
+        return batch
 
     def _read(self) -> Batch | None:
         batch = next(self._iterator, None)
@@ -87,7 +103,7 @@ class Stream:
         for step in range(min(start, self._position), steps):
             self._position, self.is_skipping = step + 1, step < start
             first = self.first  # It must be read before the others.
-            batch = self._read() if step else first
+            batch = self._next(step) if step else first
             if batch is None:
                 raise StreamEndedError(
                     f"{self._name} ended after {step} batches, but steps={steps}; set "

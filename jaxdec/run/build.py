@@ -57,6 +57,7 @@ def build(
     user_data: sources.UserData | None = None,
     host_of: Mapping[jax.Device, int] | None = None,
     like: Run | None = None,
+    loss_weights: tuple[float, ...] = (),
 ) -> Run:
     """Validates a config and builds its run.
 
@@ -78,11 +79,14 @@ def build(
       host_of: The host of each of `devices`. Defaults to the hosts of the running job.
       like: A run whose model, loss and optimizer compute the same. If only the seeds of the configs
         differ, the optimizer is not traced again. The weights and the data are never shared.
+      loss_weights: The nodes' mean weights, if the mixing is weighted by them.
 
     Raises:
       ConfigError: The config or task is invalid.
     """
-    settings, builtin = validate.validate(config, abstract=abstract, devices=devices, graphs=graphs)
+    settings, builtin = validate.validate(
+        config, abstract=abstract, devices=devices, graphs=graphs, loss_weights=loss_weights
+    )
     settings = dataclasses.replace(settings, is_one_node=processes.node is not None)
     config = settings.config
     rebuild = functools.partial(
@@ -137,7 +141,9 @@ def build(
             made = dataclasses.replace(made, has_infinite=has_infinite)
     settings, made = model_needs.matched(settings, made)
     gossip = _gossip(settings, made, placement, specs)
-    if like is not None and _without_seed(like.config) == _without_seed(settings.config):
+    if like is not None and _without_seed(like.config, like.settings) == _without_seed(
+        settings.config, settings
+    ):
         algorithm = dataclasses.replace(like.program.algorithm, settings=settings)
     else:
         like = None
@@ -300,8 +306,8 @@ def _with_placed_frozen(run: Run, specs: PyTree) -> Run:
     return run.with_frozen(frozen_initializer(model, run.program.placement, specs)())
 
 
-def _without_seed(config: ConfigDict) -> dict[str, Any]:
-    return config.to_dict() | {"seed": None}
+def _without_seed(config: ConfigDict, settings: Settings) -> tuple[Any, ...]:
+    return config.to_dict() | {"seed": None}, settings.loss_weights
 
 
 def _with_starts(run: Run, model_of_node: Callable[[int], Any]) -> Run:

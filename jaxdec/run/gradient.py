@@ -88,8 +88,8 @@ def make_gradient(
             )
             return _cast_gradients(outputs, params), statistics, mixed
         count = None if shares is None else shares.count(axes)
-        microbatches = _microbatches(batch, key, accumulate) if shares is None else (batch, key)
-        total = _total_weight(objective, copies, statistics, frozen, microbatches, count)
+        microbatches = split_batch(batch, key, accumulate) if shares is None else (batch, key)
+        total = total_weight(objective, copies, statistics, frozen, microbatches, count)
 
         def add(i: Any, microbatch: Any, copies: Any, frozen: Any, total: Any, carry: Any) -> Any:
             sums, statistics, mixed = carry
@@ -330,7 +330,7 @@ def _if_finite(loss: jax.Array, new: jax.Array, old: jax.Array) -> jax.Array:
     return jnp.where(jnp.isfinite(loss), new, old)
 
 
-def _total_weight(
+def total_weight(
     objective: Objective,
     params: PyTree,
     statistics: PyTree,
@@ -360,7 +360,7 @@ def _total_weight(
     return jnp.maximum(jax.lax.fori_loop(jnp.zeros_like(count), count, add, zero), 1e-30)
 
 
-def _microbatches(batch: PyTree, key: jax.Array, accumulate: int) -> tuple[PyTree, jax.Array]:
+def split_batch(batch: PyTree, key: jax.Array, accumulate: int) -> tuple[PyTree, jax.Array]:
     """Splits a batch and a PRNG key into `accumulate` microbatches.
 
     Microbatch i is `batch[i::accumulate]`, which preserves the sharding of the batch axis.

@@ -12,8 +12,10 @@ from jaxdec.config import elastic, factories
 from jaxdec.config.completion import changed, completed, frozen
 from jaxdec.config.task import Task
 from jaxdec.data.shards import Shards
+from jaxdec.data.sources import UserData
 from jaxdec.identity.processes import built, config_for_workdir
 from jaxdec.loop.callbacks import Callback
+from jaxdec.run import loss_weights
 from jaxdec.run.build import build
 from jaxdec.run.optimizer.algorithm import Factory
 from jaxdec.run.processes import JAX_PROCESSES, Processes
@@ -78,7 +80,7 @@ class Experiment:
             config = changed(config, steps=steps)
         graphs, labels = self._named_graphs()
 
-        def make(fitted: ConfigDict) -> Run:
+        def make(fitted: ConfigDict, **options: Any) -> Run:
             fitted = pinned(fitted, folder)
             run = build(
                 changed(fitted, lift=self.lift) if self.lift else fitted,
@@ -89,13 +91,20 @@ class Experiment:
                 labels=labels,
                 processes=processes,
                 like=like,
+                **options,
             )
             if self.lift:  # The workdir stays that of the config.
                 run = dataclasses.replace(run, config=frozen(changed(run.config, lift=fitted.lift)))
             return run
 
         for_job = functools.partial(elastic.build_for_job, config, processes, make)
-        return built(elastic.resized(config, processes), for_job, processes)
+        run = built(elastic.resized(config, processes), for_job, processes)
+        if not (weights := loss_weights.for_mixing(run, graphs, folder)):
+            return run
+        user_data = run.data.dataset if isinstance(run.data.dataset, UserData) else None
+        del run  # Two models may not fit into memory.
+        weighted = functools.partial(make, loss_weights=weights, user_data=user_data)
+        return elastic.build_for_job(config, processes, weighted)
 
     def _named_graphs(self) -> tuple[Callable[[int], Any] | None, Sequence[Hashable] | None]:
         """Returns the topology function, if there is one, and the labels that name the nodes."""

@@ -79,7 +79,8 @@ class GivenRounds:
     def masses(self) -> np.ndarray:
         """How much each node's loss counts, whether or not the node is present."""
         settings = self._settings
-        return self._sizes() if settings.weight_nodes == "examples" else np.ones(settings.nodes)
+        sizes = self._sizes() if settings.weight_nodes == "examples" else np.ones(settings.nodes)
+        return sizes * np.array(settings.loss_weights or 1)
 
     def present(self, step: int) -> np.ndarray:
         """Returns whether each node takes part in a step. Local steps share one draw."""
@@ -263,6 +264,8 @@ class GivenRounds:
             new, metrics = make(weighted)(state, batch, frozen, phase=phase)
             name = f"train/{WEIGHT}_nodes"
             metrics[name] = mass * metrics.get(name, 1)
+            if settings.loss_weights:  # Both factors include the node's mean weight.
+                metrics[name] /= jnp.array(settings.loss_weights)[jax.lax.axis_index(gossip.axes)]
             if settings.participation == 1:
                 return new, metrics
             kept = clocks.unless_absent(mass > 0, new, state, self._counters)
