@@ -124,7 +124,9 @@ def optimizers(program: Program) -> dict[str, Algorithm]:
     settings = dataclasses.replace(whole.settings, lift="mesh", graphs=None, gossip_momentum=None)
     found = {}
     if whole.own is not None or settings.algorithm.is_method:
-        extra_args = tuple(x for x in whole.inner.extra_args if x != NODE)
+        # Unless the loss reports a weight, that comes from the shares, which a resume may change.
+        of_layout = {NODE, WEIGHT} - ({WEIGHT} & program.objective.metrics.keys())
+        extra_args = tuple(x for x in whole.inner.extra_args if x not in of_layout)
         found["optimizer"] = Algorithm(
             settings, whole.own, whole.layout, extra_args, takes_step=whole.takes_step
         )

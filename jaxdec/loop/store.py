@@ -17,6 +17,7 @@ from jaxdec.loop.results.result import Result, with_best
 from jaxdec.loop.resuming import frozen, restore
 from jaxdec.migration import arrays as array_migration
 from jaxdec.migration import runs as migration
+from jaxdec.run import loss_weights
 from jaxdec.run.run import Run
 from jaxdec.workdir import best, lock, stored, workdir
 from jaxdec.workdir.checkpoint import (
@@ -112,6 +113,7 @@ class Store:
                 self._saved_config = self._config_in(folder)
             self.on_each_disk(lambda: workdir.record_size(folder, config), CheckpointError)
             self._prepare(folder)
+            self.on_each_disk(lambda: loss_weights.save(self.run, folder), CheckpointError)
             if every := self.run.settings.keep_every:
                 exact = self.run.settings.traits.is_synchronous
                 self.on_each_disk(

@@ -16,7 +16,7 @@ from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.config import random_graphs
 from jaxdec.console import ProgressBar, silenced
-from jaxdec.errors import CheckpointError, TrainingDivergedError
+from jaxdec.errors import CheckpointError, ConfigError, TrainingDivergedError
 from jaxdec.loop import batched, idle_devices, lifecycle, lockstep
 from jaxdec.loop.reporter import Reporter
 from jaxdec.loop.reporting.metrics import history_of, with_nan
@@ -24,7 +24,7 @@ from jaxdec.loop.results.result import Result
 from jaxdec.loop.run_context import RunContext, keeping_compiled, no_gc_of_existing_objects
 from jaxdec.loop.store import Store
 from jaxdec.models import builders
-from jaxdec.run import device_memory
+from jaxdec.run import device_memory, loss_weights
 from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
@@ -124,6 +124,8 @@ class Family:
     Attributes:
       capacity: The most runs in one batch, or 0 if they must train one after another.
       code_may_differ: Whether one run's traced functions may be wrong for another.
+      ignores_weights: Whether its gossip minimizes another loss than an all-reduce would.
+      all_reduces: Whether its nodes average their gradients.
     """
 
     def __init__(
@@ -144,6 +146,8 @@ class Family:
             device_memory.check(example.program)
         self.capacity = _batch_size(example, len(trials), most or MAX_RUNS)
         self.code_may_differ = code_may_differ
+        self.ignores_weights = loss_weights.are_ignored(example)
+        self.all_reduces = not example.settings.algorithm.gossips
         has_rates = self.capacity and len({trial.rate for trial in trials}) > 1
         traces_rate = has_rates and batched.can_trace_rate(example.program, with_rate)
         self._with_rate = with_rate if traces_rate else None
@@ -163,7 +167,8 @@ class Family:
         """Returns a value that is equal for runs that can share a compiled model and loss."""
         if not self._shares:
             return object()
-        return batched.code_of(program) if self.code_may_differ else self
+        code = batched.code_of(program) if self.code_may_differ else self
+        return code, program.settings.loss_weights
 
     def programs(self, run: Run) -> batched.Programs | None:
         """Returns jitted functions for the runs with the code of `run`, if they can share any."""
@@ -215,6 +220,7 @@ def train(families: Sequence[Family], console: Console) -> Iterator[Sequence[Tri
     Runs that had finished before come first, so that a workdir of another experiment is reported
     before anything is trained.
     """
+    _check_same_loss(families)
     alone = []
     finished, simulated = collections.defaultdict(list), collections.defaultdict(list)
     for family in families:
@@ -256,6 +262,17 @@ def train(families: Sequence[Family], console: Console) -> Iterator[Sequence[Tri
             yield [trial]
         for first in range(0, len(batches), len(devices)):
             yield from at_once(batches[first : first + len(devices)])
+
+
+def _check_same_loss(families: Sequence[Family]) -> None:
+    unweighted = next((family for family in families if family.ignores_weights), None)
+    if unweighted is not None and any(family.all_reduces for family in families):
+        with unweighted.naming():
+            raise ConfigError(
+                'the metric "weight" differs between nodes, but unlike the all-reduce, this '
+                "gossip ignores it; use settings that support weight_nodes, or divide the summed "
+                'loss by a constant and leave out "weight"'
+            )
 
 
 def _usable_devices() -> Sequence[jax.Device | None]:
