@@ -16,6 +16,7 @@ from jaxdec.loop.results.collect import collect_result
 from jaxdec.loop.results.result import Result, with_best
 from jaxdec.loop.resuming import frozen, restore
 from jaxdec.migration import arrays as array_migration
+from jaxdec.migration import corrections
 from jaxdec.migration import runs as migration
 from jaxdec.run import loss_weights
 from jaxdec.run.run import Run
@@ -263,9 +264,11 @@ class Store:
     def _record_identity(self, folder: storage.Path) -> None:
         """Marks outdated scores, and updates fingerprint.json. It needs the former config.json."""
         content, has_other_scores = self._check_unfinished(folder)
+        corrected = corrections.of_run(self.run)
 
         def update() -> None:
-            scoring.mark(self.run, folder, has_other_task=has_other_scores)
+            has_other_rules = corrections.note(corrected, folder)
+            scoring.mark(self.run, folder, has_other_task=has_other_scores or has_other_rules)
             fingerprint.write(folder, content)
 
         self.on_each_disk(update, CheckpointError)

@@ -46,7 +46,7 @@ class Evaluator:
             if most := settings.eval_examples:
                 own = [each and sample(each, most) for each in own]
             arguments = own, program.placement, self.rows, self._microbatch, self._test_budget
-            batches[name] = OwnTests(*arguments, is_coupled=self._coupled is not None)
+            batches[name] = OwnTests(*arguments, is_coupled=self.coupled is not None)
         if not program.recalibrate_batches:
             return self._evaluation(batches)
         streams = self.data.streams()
@@ -75,8 +75,8 @@ class Evaluator:
         if self.like is not None:
             return self.like.rows
         program, replicas = self.program, self.program.placement.nodes_per_device
-        if self._coupled:
-            return program.settings.eval_batch or self._coupled.rows
+        if self.coupled:
+            return program.settings.eval_batch or self.coupled.rows
         return program.settings.eval_batch or eval_batches.default_rows(
             program.objective, self._microbatch, self._batch_shards, replicas
         )
@@ -93,9 +93,10 @@ class Evaluator:
         return {f"eval/{name}": score for name, score in scores.items()}
 
     @functools.cached_property
-    def _coupled(self) -> eval_batches.Coupled | None:
+    def coupled(self) -> eval_batches.Coupled | None:
+        """The default test batches, if the metrics couple examples."""
         if self.like is not None:
-            return self.like._coupled
+            return self.like.coupled
         dataset = self.data.dataset
         # The batches of an iterator are not resized.
         has_examples = any(not isinstance(x, list) for x in dataset.test_sets.values())
@@ -107,7 +108,7 @@ class Evaluator:
     def _batch_shards(self) -> int:
         """The number of a node's devices, if they may change the size of a test batch, or 1."""
         settings = self.program.settings
-        is_fixed = self.program.placement.mesh is None or settings.eval_batch or self._coupled
+        is_fixed = self.program.placement.mesh is None or settings.eval_batch or self.coupled
         return 1 if is_fixed else settings.mesh.batch_shards
 
     @property
@@ -162,7 +163,7 @@ class Evaluator:
         if make is Evaluation and program.is_small and node_metrics == "own":
             make = SmallEvaluation
         placement = program.placement
-        size = self.rows * self._coupled.bytes_per_row if self._coupled else 0
+        size = self.rows * self.coupled.bytes_per_row if self.coupled else 0
         if placement.nodes_per_device > max(1, eval_batches.SMALL_BYTES // max(1, size)):
             placement = dataclasses.replace(placement, vmapped=False)  # The nodes take turns.
         return make(

@@ -23,6 +23,7 @@ from jaxdec.loop.reporting.metrics import history_of, with_nan
 from jaxdec.loop.results.result import Result
 from jaxdec.loop.run_context import RunContext, keeping_compiled, no_gc_of_existing_objects
 from jaxdec.loop.store import Store
+from jaxdec.migration import corrections
 from jaxdec.models import builders
 from jaxdec.run import device_memory, loss_weights
 from jaxdec.run.processes import JAX_PROCESSES, Processes
@@ -80,6 +81,8 @@ class Trial:
             del run  # Two models may not fit into memory.
             jax.clear_caches()  # The user's jitted functions have kept traces of the former state.
             run = self.experiment().build(processes, self.folder, like)
+        if (folder := self.folder) is not None and corrections.of_run(run):
+            processes.on_first(lambda: corrections.set_aside(folder), ConfigError)
         self.when_built()
         return dataclasses.replace(run, draws_plots=False, is_ongoing=self.is_ongoing)
 

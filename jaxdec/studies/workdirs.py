@@ -1,10 +1,11 @@
 """Reads configs and metrics from workdirs, without executing code or loading models."""
 
+import collections
 import dataclasses
 import hashlib
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from ml_collections import ConfigDict
@@ -17,6 +18,7 @@ from jaxdec.identity import saved as fingerprint
 from jaxdec.identity.record import Identity
 from jaxdec.loop import messages
 from jaxdec.loop.reporting.metrics import history_of, read_records
+from jaxdec.migration import corrections
 from jaxdec.migration import sweeps as migration
 from jaxdec.studies import edits, rows, training_loss, tuning
 from jaxdec.studies.outcome import SPLIT, Outcome
@@ -94,10 +96,19 @@ def outcomes(folder: storage.Path, entries: Sequence[Entry]) -> dict[str, list[O
     return found
 
 
+def uncorrected(folder: storage.Path, entries: Iterable[Entry]) -> list[storage.Path]:
+    """Returns the workdirs that began before a correction which concerns their row."""
+    seeds = collections.defaultdict(list)
+    for entry in (x for x in entries if "folder" in x):
+        seeds[entry["label"], repr(entry["settings"])].append(folder / entry["folder"])
+    return [path for row in seeds.values() for path in corrections.outdated(row)]
+
+
 def marked(folder: storage.Path) -> dict[str, list[Outcome]]:
     """Reads the runs of a current index, and marks the labels of those whose code was edited."""
     index = _read_json(folder / INDEX)
-    found = outcomes(folder, [_checked(folder, entry) for entry in index["runs"]])
+    old = uncorrected(folder, index["runs"])
+    found = outcomes(folder, [_checked(folder, entry, old) for entry in index["runs"]])
     edited = edits.Edits(index.get("files", {}))
     if not edited.paths:
         return found
@@ -114,8 +125,14 @@ def marked(folder: storage.Path) -> dict[str, list[Outcome]]:
     return {outdated.get(label, label): each for label, each in found.items()}
 
 
-def _checked(folder: storage.Path, entry: Entry) -> Entry:
-    """Marks an entry as outdated if its workdir holds another run than the sweep has listed."""
+def _checked(folder: storage.Path, entry: Entry, old: Sequence[storage.Path]) -> Entry:
+    """Marks an entry as outdated if its workdir is `old`, or holds another run than is listed."""
+    if "folder" in entry and folder / entry["folder"] in old:
+        warn(
+            f"{folder / entry['folder']} is outdated and counts as unfinished, because it began "
+            "before jaxdec 0.12 corrected its steps or scores; repeat the study's command"
+        )
+        return entry | {rows.OUTDATED: "it began before a correction"}
     if "config" not in entry or entry[rows.OUTDATED]:
         return entry
     path = folder / entry["folder"]
@@ -145,7 +162,9 @@ def read(folders: Sequence[storage.Path]) -> dict[str, list[Outcome]]:
     groups: list[tuple[_Described, dict[str, Outcome]]] = []
     for folder in (each for each in found if each not in studies):
         run = read_run(folder)
-        identity = run.config.to_dict() | {"seed": None}, _read_json(folder / fingerprint.FILE)
+        is_corrected = (folder / corrections.FILE).exists() and not corrections.is_old(folder)
+        config = run.config.to_dict() | {"seed": None, corrections.FILE: is_corrected}
+        identity = config, _read_json(folder / fingerprint.FILE)
         for other, members in groups:
             if _differ_only_in_seed(other, identity) and all(
                 x.config.seed != run.config.seed for x in members.values()

@@ -1,0 +1,73 @@
+"""Keeps runs from before the corrections of 0.12 apart from corrected ones."""
+
+from collections.abc import Sequence
+
+from jaxdec import storage
+from jaxdec.config import factories
+from jaxdec.errors import ConfigError, print_warning
+from jaxdec.migration.runs import predates_descriptions
+from jaxdec.run.run import Run
+from jaxdec.workdir import lock, workdir
+from jaxdec.workdir.state import NODE
+
+# A run that a correction concerns writes this file when it begins or first continues. That tells
+# a table, which builds no models, about the older runs in the same row.
+FILE = "corrections.json"
+_OF_STEPS = {"unequal shares", "the nodes' noise"}  # The others change how a model is scored.
+
+
+def of_run(run: Run) -> list[str]:
+    """Names the corrections that may change a run's steps or scores. All processes call this."""
+    program, settings, dataset = run.program, run.settings, run.data.dataset
+    named, most = settings.algorithm, settings.eval_examples
+    is_subset = most and any(len(x) > most for x in dataset.test_sets.values())
+    is_recut = dataset.own_test_sets or not settings.eval_batch or program.objective.spans_nodes
+    has_noise = NODE in program.algorithm.extra_args and named.name != factories.OWN
+    has_shares = settings.config.node_microbatches is not None
+    is_default = not settings.recalibrate_batches and settings.participation == 1
+    applies = {
+        "test batches": is_recut and run.evaluator.coupled,
+        "eval_examples": is_subset or (most and dataset.own_test_sets),
+        "the nodes' weights": program.masses is not None,
+        "unequal shares": has_shares and (named.gossips or named.delayed),
+        "recalibration": program.recalibrate_batches and (is_default or not settings.model_name),
+        "the nodes' noise": (has_noise and named.is_method) or program.objective.advanced_keys,
+    }
+    return [name for name in applies if applies[name]]
+
+
+def is_old(folder: storage.Path) -> bool:
+    """Returns whether `folder` holds a run that began before the corrections."""
+    return workdir.has_begun(folder) and predates_descriptions(folder)
+
+
+def outdated(row: Sequence[storage.Path]) -> list[storage.Path]:
+    """Returns the old runs among some that differ only in their seed, if a correction applies."""
+    return list(filter(is_old, row)) if any((x / FILE).exists() for x in row) else []
+
+
+def note(found: list[str], folder: storage.Path) -> bool:
+    """Writes `FILE`. Returns whether the run's earlier scores have now become outdated."""
+    if not found or (folder / FILE).exists():
+        return False
+    workdir.write_json(folder / FILE, {"corrected": found})
+    if was_old := is_old(folder):
+        print_warning(
+            f"{folder} began before jaxdec 0.12 corrected {' and '.join(found)}, and continues by "
+            "today's rules; use another workdir for a run that follows only these"
+        )
+    return was_old and not _OF_STEPS.issuperset(found)
+
+
+def set_aside(folder: storage.Path) -> None:
+    """Moves a study's run out of the way if it is old, so that it is trained again."""
+    if not is_old(folder):
+        return
+    outdated = f"{folder} began before jaxdec 0.12 corrected its steps or scores"
+    if storage.is_remote(folder):  # A bucket cannot move a folder atomically.
+        raise ConfigError(f"{outdated}; move it away, and repeat the command")
+    aside = folder.parent / "outdated" / folder.name
+    with lock.locked(folder), storage.as_checkpoint_error(f"moving {folder} to {aside}"):
+        aside.parent.mkdir(exist_ok=True)
+        folder.rename(aside)
+    print_warning(f"{outdated}, so it is repeated; the former run is now in {aside}")
