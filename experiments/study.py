@@ -107,7 +107,7 @@ class Study:
         if untuned := [name for name in self._unsettled() if self._to_try(name)]:
             raise LookupError(f"{untuned[0]} is not tuned; call Study.run, or give it one rate")
         tuned = {name: self._tuned(name) for name in self._unsettled()}
-        return self._fixed() | {k: (x.best[RATE], bool(x.edges)) for k, x in tuned.items()}
+        return self._fixed() | {k: (x.settings[RATE], bool(x.edges)) for k, x in tuned.items()}
 
     def _trials(self, name: str) -> dict[float, dict[str, Any]]:
         cell = self.cells[name]
@@ -120,8 +120,9 @@ class Study:
 
     def _to_try(self, name: str) -> list[dict[str, Any]]:
         trials, row = self._trials(name), self._tuned(name)
-        tried = [values[RATE] for values, _ in row.losses]
-        return [trials[rate] for rate in rates.to_try(list(trials), tried, row.best.get(RATE, 0))]
+        tried = [values[RATE] for values, _ in row.scores]
+        best = row.settings.get(RATE, 0)
+        return [trials[rate] for rate in rates.to_try(list(trials), tried, best)]
 
 
 class Results:

@@ -63,7 +63,7 @@ def benchmark(problem: str, methods: Mapping[str, Mapping[str, Any]]) -> Compari
         )
         tune = functools.partial(train, seeds=[TUNING_SEED], test=None, eval_every=steps)
         tried = _grown_grid(name, tune)
-        best = tuning.rows(name, tried)[name].best[RATE]
+        best = tuning.rows(name, tried)[name].settings[RATE]
         tuned = train(learning_rates=[best], seeds=SEEDS, validation=None, eval_every=steps // 10)
         outcomes[name], results[name] = [*tried, *tuned.outcomes[name]], tuned.results[name]
     return Comparison(outcomes, results)
@@ -81,7 +81,8 @@ def _grown_grid(name: str, train: Callable[..., Comparison]) -> list[Outcome]:
         runs += [dataclasses.replace(run, only_tunes=True) for run in new]
         runs.sort(key=lambda run: run.settings[RATE])
         row = tuning.rows(name, runs)[name]
-        more = rates.to_try(grid, [run.settings[RATE] for run in runs], row.best[RATE], stride=3)
+        tried = [run.settings[RATE] for run in runs]
+        more = rates.to_try(grid, tried, row.settings[RATE], stride=3)
     if row.edges:
         errors.warn(
             f"the best learning rate of {name!r}, {row.best[RATE]:g}, is still at the edge of "

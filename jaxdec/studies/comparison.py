@@ -3,31 +3,26 @@
 import csv
 import io
 import math
-import re
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, get_args
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
 from etils import epy
 
 from jaxdec import errors, storage
-from jaxdec.loop.reporting.metrics import OF_NODES
 from jaxdec.loop.results.result import Result
-from jaxdec.studies import tables, tuning
-from jaxdec.studies.outcome import BYTES, RATE, SECONDS, SPLIT, Outcome, mean_and_error, usable
+from jaxdec.studies import conditions, criteria, quantities, tables, tuning
+from jaxdec.studies.layout import Layout
+from jaxdec.studies.outcome import BYTES, RATE, SECONDS, Outcome, mean_and_error, usable
 
 with epy.lazy_imports():  # They take a second, and only plots and tables need them.
     import matplotlib
-    from matplotlib import figure as figures
-    from matplotlib import ticker
+    from matplotlib import figure
 
-    from jaxdec.loop.reporting import plots
-    from jaxdec.studies import timing
+    from jaxdec.studies import figures, timing
 
-X = Literal["steps", "tokens", "examples", "bytes", "seconds"]
-X_AXES = get_args(X)
+X_AXES = ("steps", "tokens", "examples", "bytes", "seconds")
 TABLES, FIGURES = (".tex", ".md", ".csv"), (".pdf", ".svg", ".png")
-_Axis = Callable[[str, Outcome, Sequence[int]], Any]  # Takes a row's name, a run and its steps.
 
 
 class Comparison:
@@ -35,10 +30,11 @@ class Comparison:
 
     Attributes:
       results: For each variant (a named set of `fit` arguments), one `Result` per seed at the
-        chosen learning rate. The entry is None if that run diverged.
+        chosen learning rate. The entry is None if that run diverged. With conditions, the keys of
+        this and the other attributes have the form "variant, condition".
       outcomes: The configs and metrics of the same runs, including those that diverged.
-      tuning: For each variant whose learning rate alone was tuned, `{learning rate: loss}`,
-        averaged over seeds. The loss is infinite if a seed diverged.
+      tuning: For each variant whose learning rate alone was tuned, `{learning rate: criterion}`,
+        averaged over seeds. The criterion is infinite if a seed diverged.
     """
 
     def __init__(
@@ -51,24 +47,26 @@ class Comparison:
         self.results = dict(results or {})
         self.outcomes = {name: row.runs for name, row in self.rows.items()}
         self.tuning = {
-            name: {values[RATE]: loss for values, loss in row.losses}
+            name: {values[RATE]: score for values, score in row.scores}
             for name, row in self.rows.items()
-            if row.best.keys() == {RATE}
+            if row.scores and row.scores[0][0].keys() == {RATE}
         }
 
     @property
     def table(self) -> list[dict[str, Any]]:
-        """One row of numbers per variant, for `pandas.DataFrame` or JSON.
+        """One row of numbers per variant and condition, for `pandas.DataFrame` or JSON.
 
         For each metric NAME, the key "NAME" holds the mean of its final value over seeds, and
         "NAME_sem" holds the standard error. "seeds" is the number of runs that were averaged.
         "diverged" is the number of the variant's runs that diverged.
         """
-        found = []
+        found, layout = [], Layout(self.rows)
         for name, row in self.rows.items():
             runs = usable(row.runs)
-            line = {"variant": name, "learning_rate": row.settings.get(RATE)}
-            line |= {tuning.short(field): value for field, value in row.best.items()}
+            line: dict[str, Any] = {"variant": layout.method[name]}
+            line |= {conditions.short(x): row.settings.get(x) for x in layout.fields}
+            line |= {"learning_rate": None if row.has_only_diverged else row.settings.get(RATE)}
+            line |= {conditions.short(field): value for field, value in row.best.items()}
             line |= {"seeds": len(runs), "diverged": sum(bool(x.diverged) for x in row.runs)}
             for metric in (*self._columns, BYTES):
                 mean, error = mean_and_error([each.final(metric) for each in runs] or [math.nan])
@@ -78,21 +76,23 @@ class Comparison:
 
     def plot(
         self,
-        x: X | None = None,
+        x: str | None = None,
         y: str | None = None,
         *,
         link: str | None = None,
         compute_seconds: float | None = None,
-    ) -> "figures.Figure":
+    ) -> "figure.Figure":
         """Plots each variant's mean over seeds, with a band of one standard error.
 
-        A variant's curve ends at the last step that every run of that variant reached.
+        Each condition gets a panel. A variant's curve ends at the last step that every run of that
+        variant reached.
 
         Args:
           x: The horizontal axis: steps, the tokens or examples of all nodes, bytes sent per node,
             or seconds. A run on the virtual clock has recorded its seconds. For others they are
             predicted from `link` and `compute_seconds`, assuming one node per host. The default is
-            seconds if all variants were given `clock`, and otherwise steps.
+            seconds if all variants were given `clock`, and otherwise steps. With the field of a
+            condition, such as "data.alpha" or "condition", the final scores are drawn against it.
           y: The metric, such as "eval/accuracy" of the mean model, or "eval/accuracy_node_mean" of
             the nodes' own models. Defaults to the test loss, or to the training loss if there is no
             test set.
@@ -107,38 +107,16 @@ class Comparison:
         Raises:
           ConfigError: `x` or `y` is unknown, or `x="seconds"` lacks a valid `link`.
         """
-        x, y = self._x(x), self._y(y)
-        axis, xlabel = self._axis(x, link, compute_seconds)
-        figure = plots.NotebookFigure(figsize=(5.5, 3.2), layout="constrained")
-        axes = figure.add_subplot()
-        for i, (name, outcomes) in enumerate(self.outcomes.items()):
-            runs = usable(outcomes)
-            curves = [run.history.get(y, {}) for run in runs] or [{}]
-            steps = sorted(set(curves[0]).intersection(*curves))
-            mean, error = mean_and_error([[curve[step] for step in steps] for curve in curves])
-            positions = np.mean([axis(name, run, steps) for run in runs] or [[]], axis=0)
-            status = _status(outcomes)
-            axes.plot(
-                positions,
-                mean,
-                color=f"C{i}",
-                linestyle=("-", "--", ":")[i % 3],  # Curves often coincide.
-                marker="." if len(steps) < 12 else None,
-                label=f"{name} ({status})" if status else name,
-            )
-            axes.fill_between(positions, mean - error, mean + error, color=f"C{i}", alpha=0.2, lw=0)
-        is_log = y.endswith(("loss", "consensus_distance"))
-        plots.label_axes(axes, xlabel, self._title(y), log=is_log)
-        if x in ("bytes", "tokens", "examples"):
-            axes.xaxis.set_major_formatter(ticker.EngFormatter("B" * (x == "bytes")))
-            axes.locator_params("x", nbins=5)
-        plots.add_legend(figure)
-        return figure
+        y = self._y(y)
+        if field := self._field(x):
+            return figures.finals(self.rows, field, y, self._title(y))
+        axis, xlabel = self._axis(x := self._x(x), link, compute_seconds)
+        return figures.curves(self.rows, x, y, axis, (xlabel, self._title(y)))
 
     def save(
         self,
         path: storage.PathLike,
-        x: X | None = None,
+        x: str | None = None,
         y: str | None = None,
         *,
         reach: float | str | None = None,
@@ -150,7 +128,7 @@ class Comparison:
         Args:
           path: A file. ".tex" and ".md" give the table of the metric `y`, and ".pdf", ".svg" and
             ".png" its figure. ".csv" has a line for each run and evaluation, losers included.
-          x: As for `plot`. It is also the unit of `reach`.
+          x: As for `plot`. Unless it is a field, it is also the unit of `reach`.
           y: As for `plot`.
           reach: Adds the cost until the first evaluation at which `y` is this good. If `y` is
             neither a loss nor an accuracy, give the direction, as in ">=27".
@@ -172,12 +150,12 @@ class Comparison:
         elif suffix == ".md":
             text = self.cells(x, y, reach, **time).escaped(tables.for_markdown).as_markdown() + "\n"
         else:
-            text = self.cells(x, y, reach, **time).escaped(tables.for_latex).as_latex() + "\n"
+            text = self.cells(x, y, reach, **time).as_latex() + "\n"
         file.write_text(text, encoding="utf-8")
 
     def cells(
         self,
-        x: X | None = None,
+        x: str | None = None,
         y: str | None = None,
         reach: float | str | None = None,
         *,
@@ -185,64 +163,64 @@ class Comparison:
         **time: Any,
     ) -> tables.Table:
         # The table as text, without empty columns. The arguments are those of `save`.
-        x, y, rows = self._x(x), self._y(y), list(self.rows.values())
-        runs = [usable(row.runs) for row in rows]
-        columns = [("method", [str(name) for name in self.rows])]
-        for field in dict.fromkeys([RATE, *(field for row in rows for field in row.best)]):
-            title = tuning.short(field).replace("_", " ")
-            columns.append((title, [_setting(row, field) for row in rows]))
-        for metric in dict.fromkeys([y, *self._columns * has_all_metrics]):
-            finals = [[run.final(metric) for run in own] for own in runs]
-            columns.append((self._title(metric), list(map(tables.estimate, finals))))
-            if metric == y:
-                others = [_difference(row.runs, rows[0].runs, y) for row in rows[1:]]
-                columns.append(("minus first", ["", *others]))
+        x, y = self._x(x), self._y(y)
+        stated = filter(None, (run.tune_on for runs in self.runs.values() for run in runs))
+        signs = dict(map(criteria.parse, stated))
+        sign = (
+            signs.get(y, criteria.usual_sign(y)) if reach is None else quantities.goal(reach, y)[1]
+        )
+        shown = [
+            *quantities.settings(self.rows),
+            *quantities.scores(self.rows, y, self._title(y), sign),
+        ]
+        for metric in [name for name in self._columns if has_all_metrics and name != y]:
+            shown.append(quantities.scores(self.rows, metric, self._title(metric), None)[0])
         if reach is not None:
-            (axis, _), is_reached = self._axis(x, **time), _goal(reach, y)
-            costs = [_cost(name, own, y, is_reached, axis) for name, own in self.outcomes.items()]
-            columns.append((f"{x} to {str(reach).lstrip('<>=')}", costs))
-        columns.append(("sent per node", list(map(_sent, runs))))
-        columns.append(("seeds", [str(len(own)) for own in runs]))
-        columns.append(("note", [self._note(row) for row in rows]))
-        header, cells = zip(*(column for column in columns if any(column[1])), strict=True)
-        footer = ["Mean ± standard error."] * any(len(own) > 1 for own in runs)
-        footer += dict.fromkeys(row.how for row in rows if row.how)
-        footer += ["† Edge of the grid."] * any(row.edges for row in rows)
-        return tables.Table(header, list(zip(*cells, strict=True)), footer)
+            shown.append(quantities.costs(self.rows, y, reach, x, self._axis(x, **time)[0]))
+        return quantities.table(self.rows, shown, is_validation=self._is_validation)
 
-    def _csv(self, x: X, **time: Any) -> str:
+    def _csv(self, x: str, **time: Any) -> str:
         names = {id(run): name for name, runs in self.outcomes.items() for run in runs}
-        lines = []
-        axis = self._axis(x, **time)[0]
+        lines, of_nodes = [], dict[str, Any]()
+        axis, methods = self._axis(x, **time)[0], Layout(self.rows).method
         for label, runs in self.runs.items():
             for run in runs:
-                line = {"method": names.get(id(run), label), **run.settings, "seed": run.seed}
+                name = names.get(id(run), label)
+                line = {"method": methods.get(name, label), **run.settings, "seed": run.seed}
                 line |= {"reported": id(run) in names, "diverged": run.diverged is not None}
                 history = {k: each for k, each in run.history.items() if not k.endswith("_nodes")}
                 steps = sorted({t for k in history if _is_evaluated(k) for t in history[k]})
                 has_x = x != "steps" and (x != "seconds" or id(run) in names or run.is_clocked)
                 for step in steps:
-                    at = {x: axis(line["method"], run, [step])[0]} if has_x else {}
+                    at = {x: axis(name, run, [step])[0]} if has_x else {}
                     values = {k: each[step] for k, each in history.items() if step in each}
-                    lines.append(line | {"step": step} | at | values)
+                    of_nodes |= (scores := _scores_of_nodes(run, step))
+                    lines.append(line | {"step": step} | at | values | scores)
                 lines += [] if steps else [line]
-        columns = list(dict.fromkeys(name for line in lines for name in line))
+        columns = [*{x: None for line in lines for x in line if x not in of_nodes}, *of_nodes]
         with io.StringIO() as file:
-            cells: list[list[Any]] = [
+            table: list[list[Any]] = [
                 columns,
                 *([line.get(name) for name in columns] for line in lines),
             ]
             writer = csv.writer(file, lineterminator="\n")
-            writer.writerows(map(tables.for_spreadsheet, line) for line in cells)
+            writer.writerows(map(tables.for_spreadsheet, line) for line in table)
             return file.getvalue()
 
-    def _x(self, x: X | None) -> X:
+    def _field(self, x: str | None) -> str | None:
+        """Returns the condition that `x` names, or None if it names the axis of curves."""
+        if x is None or x in X_AXES:
+            return None
+        fields = list(dict.fromkeys(field for row in self.rows.values() for field in row.condition))
+        _check_choice("x", field := x.removeprefix("config."), [*X_AXES, *fields])
+        return field if field in fields else None
+
+    def _x(self, x: str | None) -> str:
+        """Returns the unit of curves and costs."""
+        if x is not None and not self._field(x):
+            return x.removeprefix("config.")
         configs = [run.config for runs in self.outcomes.values() for run in usable(runs)]
-        x = x or (
-            "seconds" if {each.get("clock.enabled") for each in configs} == {True} else "steps"
-        )
-        _check_choice("x", x, X_AXES)
-        return x
+        return "seconds" if {each.get("clock.enabled") for each in configs} == {True} else "steps"
 
     def _y(self, y: str | None) -> str:
         if y is None:
@@ -251,8 +229,8 @@ class Comparison:
         return y
 
     def _axis(
-        self, x: X, link: str | None = None, compute_seconds: float | None = None
-    ) -> tuple[_Axis, str]:
+        self, x: str, link: str | None = None, compute_seconds: float | None = None
+    ) -> tuple[quantities.Axis, str]:
         """Returns a function for the positions of a run's steps, and the axis's label."""
         if x == "bytes":
             return lambda _, run, steps: run.bytes_at(steps), "bytes sent per node"
@@ -271,19 +249,11 @@ class Comparison:
     @property
     def _is_validation(self) -> bool:
         """Whether all reported runs were evaluated on a validation split."""
-        return {_is_validated(run) for runs in self.outcomes.values() for run in runs} == {True}
+        return {run.is_validated for runs in self.outcomes.values() for run in runs} == {True}
 
     def _title(self, metric: str) -> str:
         """Returns the title of a metric's column or axis, such as "test loss"."""
-        if metric.startswith("eval/") and metric.count("/") == 1:
-            metric = metric.replace("eval", "validation" if self._is_validation else "test", 1)
-        return re.sub("[/_]", " ", metric.removeprefix("eval/").replace("_node_mean", " of nodes"))
-
-    def _note(self, row: tuning.Row) -> str:
-        if not row.runs:
-            return "no run has the best settings"
-        is_other = _is_validated(row.runs[0]) and not self._is_validation
-        return ", ".join(filter(None, ["on validation data" * is_other, _status(row.runs)]))
+        return criteria.title(metric, is_validation=self._is_validation)
 
     @property
     def _metrics(self) -> list[str]:
@@ -300,7 +270,7 @@ class Comparison:
     def _scores(self) -> list[str]:
         """The names of the metrics to tabulate: all test metrics, or else the training loss."""
         tests = [name for name in self._metrics if name.startswith("eval/")]
-        tests.sort(key=lambda name: name.startswith(f"eval/{tuning.VALIDATION}/"))
+        tests.sort(key=lambda name: name.startswith(f"eval/{criteria.VALIDATION}/"))
         return tests or [name for name in self._metrics if name == "train/loss"]
 
     @property
@@ -335,70 +305,7 @@ def _is_evaluated(metric: str) -> bool:
     return metric.startswith("eval/") or metric == "consensus_distance"
 
 
-def _is_validated(run: Outcome) -> bool:
-    return run.settings.get(SPLIT) is not None
-
-
-def _setting(row: tuning.Row, field: str) -> str:
-    value = row.settings.get(field)
-    text = f"{value:g}" if isinstance(value, float) else str(value)
-    return "" if value is None and field not in row.best else text + "†" * (field in row.edges)
-
-
-def _sent(runs: Sequence[Outcome]) -> str:
-    sent = sum(run.final(BYTES) for run in runs) / len(runs) if runs else math.nan
-    return "–" if math.isnan(sent) else ticker.EngFormatter("B", places=1)(sent)
-
-
-def differences(runs: Sequence[Outcome], baseline: Sequence[Outcome], metric: str) -> list[float]:
-    """Returns the final metric minus the baseline's, for each seed that has finished in both."""
-    theirs = {(x.seed, _is_validated(x)): x.final(metric) for x in baseline if x.summary}
-    ours = {(x.seed, _is_validated(x)): x.final(metric) for x in runs if x.summary}
-    return [ours[key] - theirs[key] for key in ours if key in theirs]
-
-
-def _difference(runs: Sequence[Outcome], baseline: Sequence[Outcome], metric: str) -> str:
-    paired = differences(runs, baseline, metric)
-    is_fewer = 0 < len(paired) < len(usable(runs))
-    return tables.estimate(paired, "+") + f" ({len(paired)} paired)" * is_fewer
-
-
-def _goal(reach: float | str, y: str) -> Callable[[float], bool]:
-    """Returns a function that tells whether a value of the metric `y` is as good as `reach`."""
-    sign, number = re.findall(r"^([<>]?)=?(.*)$", str(reach).strip())[0]
-    try:
-        target = float(number)
-    except ValueError as error:
-        raise errors.ConfigError(f"{reach=} must be a number, such as 3.1 or '>=27'") from error
-    name = re.sub(f"({'|'.join(OF_NODES)})$", "", y)
-    if sign == "<" or (not sign and name.endswith(("loss", "consensus_distance"))):
-        return lambda value: value <= target
-    if sign == ">" or name.endswith("accuracy"):
-        return lambda value: value >= target
-    raise errors.ConfigError(
-        f"{reach=} does not say whether {y} should fall or rise; use '<={number}' or '>={number}'"
-    )
-
-
-def _cost(
-    name: str, runs: Sequence[Outcome], y: str, is_reached: Callable[[float], bool], axis: _Axis
-) -> str:
-    """Formats the cost until `y` is reached, or how many runs reached it if some did not."""
-    costs = []
-    for run in runs:
-        curve = {} if run.diverged else run.history.get(y, {})
-        if steps := [step for step, value in curve.items() if is_reached(value)]:
-            costs.append(float(axis(name, run, [min(steps)])[0]))
-    if len(costs) < len(runs):
-        return f"{len(costs)} of {len(runs)} reached it"
-    return tables.estimate(costs)
-
-
-def _status(outcomes: Sequence[Outcome]) -> str:
-    """Describes a variant's runs that ended before their last step, such as "1 of 3 diverged"."""
-    counts = {
-        "diverged": sum(run.diverged is not None for run in outcomes),
-        "unfinished": sum(not (run.summary or run.diverged) for run in outcomes),
-        "stopped early": sum(run.steps < run.config.steps for run in outcomes if run.summary),
-    }
-    return ", ".join(f"{n} of {len(outcomes)} {what}" for what, n in counts.items() if n)
+def _scores_of_nodes(run: Outcome, step: int) -> dict[str, Any]:
+    """Returns each node's evaluation at a step, under names such as "eval/loss_nodes[0]"."""
+    names = [x for x in run.history if x.startswith("eval/") and x.endswith("_nodes")]
+    return {f"{k}[{i}]": x for k in names for i, x in enumerate(run.history[k].get(step, ()))}

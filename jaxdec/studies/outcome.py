@@ -1,7 +1,7 @@
 """The metrics of the runs in a comparison, and their statistics over seeds."""
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -28,6 +28,9 @@ class Outcome:
       diverged: The error message if the run diverged.
       only_tunes: Whether the run has validation data and no test data.
       messages: What the workdir says about a registered algorithm or graph. See `loop.messages`.
+      logged: The names of the metrics that callbacks have logged.
+      tune: The fields that are tuned besides the usual hyperparameters.
+      tune_on: The criterion of the tuning, if the user has chosen one.
     """
 
     config: ConfigDict
@@ -37,6 +40,9 @@ class Outcome:
     diverged: str | None = None
     only_tunes: bool = False
     messages: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    logged: Collection[str] = ()
+    tune: Collection[str] = ()
+    tune_on: str | None = None
 
     @property
     def seed(self) -> int:
@@ -47,6 +53,11 @@ class Outcome:
     def learning_rate(self) -> float | None:
         """The run's learning rate, if a study has set it."""
         return self.settings.get(RATE)
+
+    @property
+    def is_validated(self) -> bool:
+        """Whether a validation split has replaced the run's test set."""
+        return self.settings.get(SPLIT) is not None
 
     @property
     def steps(self) -> int:
@@ -116,6 +127,16 @@ def usable(outcomes: Sequence[Outcome]) -> list[Outcome]:
     """
     finished = [each for each in outcomes if each.summary]
     return finished or [each for each in outcomes if each.history and not each.diverged]
+
+
+def status(outcomes: Sequence[Outcome]) -> str:
+    """Describes a variant's runs that ended before their last step, such as "1 of 3 diverged"."""
+    counts = {
+        "diverged": sum(run.diverged is not None for run in outcomes),
+        "unfinished": sum(not (run.summary or run.diverged) for run in outcomes),
+        "stopped early": sum(run.steps < run.config.steps for run in outcomes if run.summary),
+    }
+    return ", ".join(f"{n} of {len(outcomes)} {what}" for what, n in counts.items() if n)
 
 
 def mean_and_error(values: Sequence[Any]) -> tuple[np.ndarray, np.ndarray]:

@@ -3,8 +3,9 @@
 import html
 import math
 import re
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+import statistics
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from jaxdec.studies.outcome import mean_and_error
 
@@ -31,18 +32,28 @@ _LATEX |= {
 }
 _LATEX |= {digit: f"$_{i}$" for i, digit in enumerate("₀₁₂₃₄₅₆₇₈₉")}
 _LATEX |= {digit: f"$^{i}$" for i, digit in enumerate("⁰¹²³⁴⁵⁶⁷⁸⁹")}
+_LATEX_WIDTH = 96  # The characters in small type that fit into a text of 5.5 inches.
 
 
 class Table(NamedTuple):
-    """A header, rows of cells, and the sentences below them."""
+    """A header, rows of cells, and the sentences below them.
+
+    Attributes:
+      bold: The row and column of each cell that Markdown and LaTeX show in bold.
+      headings: The rows whose first cell is the title of the rows below.
+    """
 
     header: Sequence[str]
     rows: Sequence[Sequence[str]]
     footer: Sequence[str] = ()
+    bold: Collection[tuple[int, int]] = ()
+    headings: Collection[int] = ()
 
     def as_text(self) -> str:
         widths = [max(map(len, column)) for column in zip(self.header, *self.rows, strict=True)]
-        cells = [self.header, ["-" * width for width in widths], *self.rows]
+        cells = [self.header, ["-" * width for width in widths]]
+        for i, row in enumerate(self.rows):
+            cells += [[], row] if i and i in self.headings else [row]
         lines = ["  ".join(map(str.ljust, line, widths)).rstrip() for line in cells]
         return "\n".join([*lines, " ".join(self.footer)]).rstrip()
 
@@ -61,17 +72,50 @@ class Table(NamedTuple):
         |---|---|
         | 1 | 2 |
         """
-        first, *others = ["| " + " | ".join(line) + " |" for line in [self.header, *self.rows]]
+        rows = self._marked("**%s**", "*%s*")
+        first, *others = ["| " + " | ".join(line) + " |" for line in [self.header, *rows]]
         lines = [first, "|" + "---|" * len(self.header), *others, "", " ".join(self.footer)]
         return "\n".join(lines).rstrip()
 
     def as_latex(self) -> str:
-        """Returns a tabular that needs the package booktabs. Its small type fits seven columns."""
-        header, *rows = [" & ".join(line) + r" \\" for line in [self.header, *self.rows]]
-        begin = f"\\begin{{tabular}}{{@{{}}{'l' * len(self.header)}@{{}}}}"
-        lines = [begin, r"\toprule", header, r"\midrule", *rows, r"\bottomrule", r"\end{tabular}"]
-        lines += [r"\par\smallskip", *self.footer] if self.footer else []
-        return "\n".join([r"{\footnotesize\setlength{\tabcolsep}{3pt}", *lines, r"\par}"])
+        """Escapes the table, and returns it in small type. It needs the package booktabs.
+
+        Columns of conditions that would exceed the text's width continue in another tabular.
+        """
+        escaped, lines = self.escaped(for_latex), []
+        rows = escaped._marked(r"\textbf{%s}", r"\emph{%s}")
+        for columns in self._parts():
+            lines += [f"\\begin{{tabular}}{{@{{}}{'l' * len(columns)}@{{}}}}", r"\toprule"]
+            lines.append(" & ".join(escaped.header[j] for j in columns) + r" \\")
+            for i, row in enumerate(rows):
+                lines += [r"\midrule"] * (i == 0 or i in self.headings)
+                heading = f"\\multicolumn{{{len(columns)}}}{{@{{}}l}}{{{row[0]}}}"
+                cells = [heading] if i in self.headings else [row[j] for j in columns]
+                lines.append(" & ".join(cells) + r" \\")
+            lines += [r"\bottomrule", r"\end{tabular}", r"\par\smallskip"]
+        return "\n".join(
+            [r"{\footnotesize\setlength{\tabcolsep}{3pt}", *lines, *escaped.footer, r"\par}"]
+        )
+
+    def _parts(self) -> list[list[int]]:
+        """Divides the columns into few equal parts that fit, each beginning with the first."""
+        rows = [row for i, row in enumerate(self.rows) if i not in self.headings]
+        widths = [max(map(len, column)) + 2 for column in zip(self.header, *rows, strict=True)]
+        others = list(range(1, len(widths)))
+        for count in range(1, len(widths)):
+            size = math.ceil(len(others) / count)
+            parts = [[0, *others[i : i + size]] for i in range(0, len(others), size)]
+            if not self.headings or all(sum(widths[j] for j in x) <= _LATEX_WIDTH for x in parts):
+                break
+        return parts
+
+    def _marked(self, bold: str, heading: str) -> list[list[str]]:
+        """Returns the rows, with two format strings applied to the bold cells and the headings."""
+        forms = dict.fromkeys(self.bold, bold) | {(i, 0): heading for i in self.headings}
+        return [
+            [forms.get((i, j), "%s") % (cell,) for j, cell in enumerate(row)]
+            for i, row in enumerate(self.rows)
+        ]
 
     def escaped(self, escape: Callable[[str], str]) -> "Table":
         """Returns the table with `escape` applied to each text, which is put on one line."""
@@ -79,7 +123,7 @@ class Table(NamedTuple):
             [escape(" ".join(cell.split())) for cell in line]
             for line in (self.header, *self.rows, self.footer)
         )
-        return Table(header, rows, footer)
+        return self._replace(header=header, rows=rows, footer=footer)
 
 
 def for_latex(text: str) -> str:
@@ -101,20 +145,34 @@ def for_spreadsheet(value: object) -> object:
     return f"'{value}" if isinstance(value, str) and re.match(r"\s*[=+@-]", value) else value
 
 
-def estimate(values: Sequence[float], sign: str = "") -> str:
-    """Formats a mean and its standard error, to two significant digits of the error.
+def estimates(samples: Mapping[str, Any], sign: str = "") -> dict[str, str]:
+    """Formats the mean and standard error of each sample, with one number of digits for all.
 
-    >>> estimate([0.951, 0.962, 0.958]), estimate([0.951], "+"), estimate([7300, 8100])
-    ('0.9570 ± 0.0032', '+0.951', '7,700 ± 400')
+    A typical error gets two significant digits, and the smallest keeps at least one. Numbers of an
+    extreme size get an exponent instead.
+
+    >>> estimates({"a": [0.951, 0.962, 0.958], "b": [0.9]}), estimates({"c": [7300, 8100]}, "+")
+    ({'a': '0.9570 ± 0.0032', 'b': '0.9000'}, {'c': '+7,700 ± 400'})
     """
-    mean, error = map(float, mean_and_error(values or [math.nan]))
-    if math.isnan(mean):
-        return "–"
-    if not (1e-5 <= error < 1e6 and abs(mean) < 1e7):
-        text = f"{mean:{sign},.0f}" if 1e3 <= abs(mean) < 1e7 else f"{mean:{sign}.4g}"
-        text += f" ± {error:.2g}" if math.isfinite(error) else ""
-    else:
-        digits = 1 - math.floor(math.log10(error))
-        form = f",.{max(digits, 0)}f"
-        text = f"{round(mean, digits):{sign}{form}} ± {round(error, digits):{form}}"
-    return re.sub("^-", "−", text)
+    pairs = {k: [*map(float, mean_and_error(list(x) or [math.nan]))] for k, x in samples.items()}
+    wanted = {name: _digits(*pair) for name, pair in pairs.items()}
+    known = [x for x in wanted.values() if x is not None] or [0]
+    digits = max(statistics.median_low(known), max(known) - 1)
+    found = {}
+    for name, (mean, error) in pairs.items():
+        if wanted[name] is None and mean:
+            form = ".2e"
+        else:
+            form, mean, error = f",.{max(digits, 0)}f", round(mean, digits), round(error, digits)
+        text = f"{mean:{sign}{form}}" + f" ± {error:{form}}" * math.isfinite(error)
+        found[name] = "–" if math.isnan(mean) else re.sub("^-", "−", text)
+    return found
+
+
+def _digits(mean: float, error: float) -> int | None:
+    """Returns the decimal places that an estimate needs, or None if it is zero or extreme."""
+    if 1e-5 <= error < 1e6 and abs(mean) < 1e7:
+        return 1 - math.floor(math.log10(error))
+    if not (1e-4 <= abs(mean) < 1e7) or error >= 1e6:
+        return None
+    return max(3 - math.floor(math.log10(abs(mean))), 0)

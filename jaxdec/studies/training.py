@@ -1,7 +1,6 @@
 """`jaxdec.compare`, which trains several configurations over seeds and learning rates."""
 
 import contextlib
-import dataclasses
 import functools
 import itertools
 import numbers
@@ -19,13 +18,17 @@ from jaxdec.distributed import engine_table, script
 from jaxdec.errors import ConfigError, warn
 from jaxdec.loop.results.result import Result
 from jaxdec.run.optimizer.own_optimizer import Optimizer
-from jaxdec.studies import trials, tuning, workdirs
+from jaxdec.studies import criteria, trials, tuning, workdirs
 from jaxdec.studies.comparison import Comparison
+from jaxdec.studies.conditions import CONDITION
+from jaxdec.studies.merging import merged
 from jaxdec.studies.outcome import RATE, SPLIT, Outcome
 from jaxdec.studies.variants import Variant, replayable
 from jaxdec.trainer import arguments
 from jaxdec.workdir.workdir import has_begun, has_ended
 from jaxdec.xla import meshless
+
+_Path = Callable[[int, float | None], str]  # Takes a run's seed and rate.
 
 
 @meshless.entry_point
@@ -34,12 +37,14 @@ def compare(
     loss: Loss,
     *,
     variants: Mapping[str, Mapping[str, Any]],
+    conditions: Mapping[str, Mapping[str, Any]] | None = None,
     train: Data | EachNode,
     test: Data | None = None,
     validation: Data | None = None,
     optimizer: Optimizer | Callable[..., Optimizer] | str | None = None,
     seeds: int | Sequence[int] = 3,
     learning_rates: Sequence[float] | None = None,
+    tune_on: str | None = None,
     workdir: storage.PathLike | None = None,
     verbose: bool = True,
     **options: object,
@@ -55,6 +60,9 @@ def compare(
       loss: The loss function, as for `fit`.
       variants: The configurations to compare, as {name: arguments of `fit`}. A variant's arguments
         override those of this call. In a group such as `algorithm`, the other fields stay.
+      conditions: The circumstances in which every variant is tuned and compared, in the form of
+        `variants`. A condition's arguments override those of this call, and a variant's override
+        both.
       train: The training data, as for `fit`.
       test: The test data, as for `fit`.
       validation: The data whose final loss selects each variant's learning rate. Without it, the
@@ -65,6 +73,10 @@ def compare(
       seeds: The number of seeds, or a list of them.
       learning_rates: A grid to try for each variant. The best rate is reported, with a warning if
         it lies at the edge of the grid.
+      tune_on: The metric of the validation data that selects the rate, such as "eval/accuracy", or
+        one that a callback logs. Unless it is a loss or an accuracy, prefix "min:" or "max:". The
+        default is the mean model's loss. If the validation and test data belong to the nodes, and
+        no global average resets their models, it is the mean loss of the nodes' own models.
       workdir: A folder in which each run gets its own subfolder. Repeat the call to resume an
         interrupted comparison. If you add variants, seeds or rates, only the new runs are trained.
       verbose: Whether to show progress.
@@ -92,23 +104,32 @@ def compare(
       ring        0.01153    ...          0.01153             80.0 B         1
     """
     seeds = _seeds(seeds)
-    if not isinstance(variants, Mapping) or not variants:
-        raise ConfigError(
-            f"variants={variants!r} must be a dict like {{'ring': dict(topology='ring')}}"
-        )
+    _check_named("variants", variants)
+    if conditions is not None:
+        _check_named("conditions", conditions)
     shared = replayable(dict(model=model, loss=loss, train=train, test=test, validation=validation))
     shared |= dict(optimizer=optimizer, learning_rates=learning_rates, **options)
     root = None if workdir is None else storage.path(workdir, "workdir")
 
     # Check every variant first, so that a mistake in the last one does not appear hours later.
     families: dict[str, trials.Family] = {}
-    configs, grids = {}, {}
-    for name, overrides in variants.items():
-        with _naming(name), silenced(not verbose or bool(families)):
-            variant = Variant(shared, overrides)
-            families[name] = _family(name, variant, seeds, root)
-            grids[name] = list(itertools.product(variant.rates, seeds))
-            configs[name] = variant.experiment(seeds[0], variant.rates[0]).config
+    entries: dict[trials.Trial, workdirs.Entry] = {}
+    configs = {}
+    bases = {str(k): merged(shared, replayable(x)) for k, x in (conditions or {}).items()}
+    for label, overrides in variants.items():
+        own = replayable(overrides)
+        for condition, base in bases.items() or [(None, shared)]:
+            name = label if condition is None else f"{label}, {condition}"
+            path = functools.partial(workdirs.run_path, str(label), condition=condition)
+            with _naming(name), silenced(not verbose or bool(families)):
+                variant = Variant(base, own)
+                families[name] = _family(name, variant, seeds, root, path)
+                configs[name] = variant.experiment(seeds[0], variant.rates[0]).config
+                split = configs[name].data.validation_split
+                criterion = _criterion(tune_on, variant, split)
+            grid = itertools.product(variant.rates, seeds)
+            for trial, (rate, seed) in zip(families[name].trials, grid, strict=True):
+                entries[trial] = _entry(label, condition, seed, rate, split) | criterion
     for name, config in configs.items():
         if not any(has_begun(trial.folder) for trial in families[name].trials):
             with _naming(name):
@@ -116,11 +137,6 @@ def compare(
     is_first = script.is_first_process()
     console = screen(quiet=not (verbose and is_first))
 
-    entries = {
-        trial: _entry(name, seed, rate, configs[name].data.validation_split)
-        for name, family in families.items()
-        for trial, (rate, seed) in zip(family.trials, grids[name], strict=True)
-    }
     is_ongoing = not all(has_ended(trial.folder) for trial in entries)
     for trial in entries:
         trial.is_ongoing = is_ongoing
@@ -132,35 +148,59 @@ def compare(
             workdirs.write_index(root, list(entries.values()))
 
     write_index()
-    outcomes: dict[str, Sequence[Outcome]] = dict.fromkeys(variants, ())
-    results: dict[str, dict[str, list[Result | None]]] = {name: {} for name in variants}
+    labels = {str(label): label for label in variants}
+    results: dict[str, dict[str, list[Result | None]]] = {name: {} for name in families}
     for ended in trials.train(list(families.values()), console):
         for trial in ended:
-            settings = entries[trial]["settings"]
-            only_tunes = SPLIT in settings
-            trial.outcome = dataclasses.replace(
-                trial.outcome, settings=settings, only_tunes=only_tunes
-            )
+            trial.outcome = workdirs.as_listed(entries[trial], trial.outcome)
             if trial.outcome.diverged:
                 entries[trial]["diverged"] = trial.outcome.diverged
                 write_index()
         for name in [name for name, family in families.items() if family.has_ended]:
             tried = families.pop(name).trials
-            outcomes[name] = [trial.outcome for trial in tried]
-            results[name] = _reported(name, tried)
+            results[name] = _reported(labels[entries[tried[0]]["label"]], tried)
             if not (console.is_terminal or console.is_jupyter):
                 console.print(f"{name}: trained {len(tried)} runs", soft_wrap=True)
+    outcomes: dict[str, list[Outcome]] = {name: [] for name in variants}
+    for trial, entry in entries.items():
+        outcomes[labels[entry["label"]]].append(trial.outcome)
     return Comparison(outcomes, {k: x for each in results.values() for k, x in each.items()})
 
 
-def _entry(name: str, seed: int, rate: float | None, split: float | None) -> workdirs.Entry:
-    settings = {field: x for field, x in ((RATE, rate), (SPLIT, split)) if x is not None}
-    folder = workdirs.run_path(str(name), seed, rate)
-    return {"label": str(name), "seed": seed, "settings": settings, "folder": folder}
+def _check_named(argument: str, given: object) -> None:
+    if not isinstance(given, Mapping) or not given:
+        raise ConfigError(
+            f"{argument}={given!r} must be a dict like {{'ring': dict(topology='ring')}}"
+        )
+    for name, each in given.items():
+        if not isinstance(each, Mapping):
+            raise ConfigError(
+                f"{argument}[{name!r}]={each!r} must be a dict of arguments for fit, "
+                "as in dict(nodes=4)"
+            )
+
+
+def _criterion(tune_on: str | None, variant: Variant, split: float | None) -> workdirs.Entry:
+    """Returns what a variant's entries say about its tuning."""
+    if tune_on is None or len(variant.rates) == 1:
+        return {}
+    criteria.parse(tune_on)
+    if split is None and not variant.has_validation:
+        raise ConfigError(f"{tune_on=} needs validation data; pass the argument validation")
+    return {"tune_on": tune_on}
+
+
+def _entry(
+    label: str, condition: str | None, seed: int, rate: float | None, split: float | None
+) -> workdirs.Entry:
+    values = {CONDITION: condition, RATE: rate, SPLIT: split}
+    settings = {field: x for field, x in values.items() if x is not None}
+    folder = workdirs.run_path(str(label), seed, rate, condition)
+    return {"label": str(label), "seed": seed, "settings": settings, "folder": folder}
 
 
 def _family(
-    name: str, variant: Variant, seeds: Sequence[int], root: storage.Path | None
+    name: str, variant: Variant, seeds: Sequence[int], root: storage.Path | None, path: _Path
 ) -> trials.Family:
     """Checks a variant by building one of its runs, and returns those of all seeds and rates."""
     first = trials.Trial(functools.partial(variant.experiment, seeds[0], variant.rates[0]))
@@ -177,7 +217,7 @@ def _family(
     members = [
         trials.Trial(
             functools.partial(variant.experiment, seed, rate),
-            None if root is None else root / workdirs.run_path(str(name), seed, rate),
+            None if root is None else root / path(seed, rate),
             rate,
             keeps_result=True,
             is_scored=len(variant.rates) > 1 and not variant.has_validation,
@@ -193,17 +233,17 @@ def _family(
     )
 
 
-def _reported(name: str, tried: Sequence[trials.Trial]) -> dict[str, list[Result | None]]:
+def _reported(label: str, tried: Sequence[trials.Trial]) -> dict[str, list[Result | None]]:
     """Returns the results of a variant's rows, and frees the models of its other rates."""
     results = {id(trial.outcome): trial.result for trial in tried}
     for trial in tried:
         trial.result = None
-    rows = tuning.rows(name, [trial.outcome for trial in tried])
-    for row in rows.values():
+    rows = tuning.rows(label, [trial.outcome for trial in tried])
+    for name, row in rows.items():
         if errors := [run.diverged for run in row.runs if run.diverged]:
             warn(f"variant {name!r} diverged: {errors[0]}")
         if row.edges:
-            is_smallest = row.best == row.losses[0][0]
+            is_smallest = row.best == row.scores[0][0]
             warn(
                 f"the best learning rate of {name!r}, {row.best[RATE]:g}, is at the edge of the "
                 f"grid; add {'smaller' if is_smallest else 'larger'} learning_rates"

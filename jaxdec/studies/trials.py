@@ -19,7 +19,7 @@ from jaxdec.console import ProgressBar, silenced
 from jaxdec.errors import CheckpointError, ConfigError, TrainingDivergedError
 from jaxdec.loop import batched, idle_devices, lifecycle, lockstep
 from jaxdec.loop.reporter import Reporter
-from jaxdec.loop.reporting.metrics import history_of, with_nan
+from jaxdec.loop.reporting.metrics import history_of, logged_by_callbacks, with_nan
 from jaxdec.loop.results.result import Result
 from jaxdec.loop.run_context import RunContext, keeping_compiled, no_gc_of_existing_objects
 from jaxdec.loop.store import Store
@@ -98,7 +98,8 @@ class Trial:
             return
         self.result = ending.result() if self.keeps_result else None
         summary = with_nan(ending.summary) | self._training_loss(ending, mean)
-        self.outcome = Outcome(run.config, history_of(ending.records), summary)
+        logged = set(logged_by_callbacks(ending.records))
+        self.outcome = Outcome(run.config, history_of(ending.records), summary, logged=logged)
 
     def _training_loss(self, store: Store, mean: PyTree) -> dict[str, float]:
         run = store.run

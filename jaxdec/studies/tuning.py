@@ -1,21 +1,22 @@
-"""Turns the runs of a method into its row of a comparison, at the best of its settings."""
+"""Turns the runs of a method into its rows of a comparison, at its best settings per condition."""
 
 import dataclasses
 import math
 import numbers
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import numpy as np
 
 from jaxdec.errors import ConfigError
-from jaxdec.studies.outcome import RATE, SPLIT, TRAINING_LOSS, Outcome
+from jaxdec.studies import conditions, criteria
+from jaxdec.studies.conditions import CONDITION, grouped, varying
+from jaxdec.studies.criteria import Criterion
+from jaxdec.studies.outcome import RATE, SPLIT, TRAINING_LOSS, Outcome, usable
 
 Settings = dict[str, Any]
-VALIDATION = "validation"  # The name of the test set that `compare` tunes on.
 
 # How a row got its settings. A table's footer shows these.
-BY_VALIDATION = "Tuned on validation loss."
 BY_TRAINING = "Tuned on the mean model's training loss."
 POSTPONED = "Not tuned until all runs of a method have ended."
 UNTUNED = "Not tuned, for lack of a validation loss or the mean model's training loss."
@@ -23,81 +24,126 @@ UNTUNED = "Not tuned, for lack of a validation loss or the mean model's training
 
 @dataclasses.dataclass(frozen=True)
 class Row:
-    """A method at one choice of settings.
+    """A method in one condition, at one choice of settings.
 
     Attributes:
       runs: The runs to report, one per seed.
-      best: The winning value of each tuned field.
+      best: The winning value of each tuned field. It is empty if a seed diverged at every setting.
       edges: The fields whose winning value is the smallest or the largest that was tried.
-      losses: The mean loss of each combination of values. It is infinite if a seed diverged.
+      scores: The mean criterion of each combination of values. It is infinite if a seed diverged.
       how: The criterion, or why there was no choice.
+      label: The label of the runs.
+      condition: The values of the conditions in which the label's runs differ.
+      undecided: The values that tell this row from the label's others in the same condition.
     """
 
     runs: Sequence[Outcome]
     best: Settings = dataclasses.field(default_factory=dict)
     edges: Collection[str] = ()
-    losses: Sequence[tuple[Settings, float]] = ()
+    scores: Sequence[tuple[Settings, float]] = ()
     how: str | None = None
+    label: str = ""
+    condition: Settings = dataclasses.field(default_factory=dict)
+    undecided: Settings = dataclasses.field(default_factory=dict)
 
     @property
     def settings(self) -> Settings:
         """The tuned values, and the other settings of the runs."""
-        return (dict(self.runs[0].settings) if self.runs else {}) | self.best
+        return self.condition | (dict(self.runs[0].settings) if self.runs else {}) | self.best
+
+    @property
+    def has_only_diverged(self) -> bool:
+        """Whether the tuning has found no setting with a result to report."""
+        return bool(self.scores) and not self.best and not usable(self.runs)
+
+    def name(self, without: Collection[str] = ()) -> str:
+        """Returns the label, followed by the values that identify the row, `without` some."""
+        values = {k: x for k, x in (self.condition | self.undecided).items() if x is not None}
+        return conditions.named(self.label, {k: x for k, x in values.items() if k not in without})
 
     def values(self, metric: str) -> np.ndarray:
         """Returns the final value of a metric for each seed."""
         return np.array([run.final(metric) for run in self.runs], float)
 
 
-def rows(label: str, runs: Sequence[Outcome]) -> dict[str, Row]:
-    """Returns a label's row by its name. Runs that differ in what is not tuned get their own rows.
+def groups(runs: Sequence[Outcome]) -> list[list[Outcome]]:
+    """Divides a label's runs into those that are tuned together.
 
-    The runs with validation data choose among all settings in which they differ. Without such runs,
-    the mean model's training loss chooses the learning rate alone.
+    Only the conditions of the validation runs divide them, so those may be shorter than the others.
     """
-    if deciding := [run for run in runs if run.only_tunes]:
+    deciding = [run for run in runs if run.only_tunes] or runs
+    return grouped(runs, conditions.among(deciding, conditions.tunable(runs)))
+
+
+def rows(label: str, runs: Sequence[Outcome]) -> dict[str, Row]:
+    """Returns a label's rows by their names. Each condition is tuned by itself.
+
+    The runs with validation data choose among the hyperparameters in which they differ. Without
+    such runs, the mean model's training loss chooses the learning rate alone.
+
+    Raises:
+      ConfigError: The runs have several validation splits, or lack the metric to tune on.
+    """
+    tuned = conditions.tunable(runs) if criteria.have_validation(runs) else {RATE}
+    fields = conditions.among([run for run in runs if run.only_tunes], tuned)
+    fields += conditions.among([run for run in runs if not run.only_tunes], tuned)
+    fields += [CONDITION] * any(CONDITION in run.settings for run in runs)
+    alike: dict[str, list[Row]] = {}
+    for group in groups(runs):
+        for row in _of_group(label, group):
+            condition = {x: (row.runs or group)[0].settings.get(x) for x in fields}
+            placed = dataclasses.replace(row, label=label, condition=condition)
+            alike.setdefault(repr(condition), []).append(placed)
+    found = [
+        dataclasses.replace(
+            row, undecided={x: row.settings.get(x) for x in varying(y.settings for y in each)}
+        )
+        for each in alike.values()
+        for row in each
+    ]
+    return {row.name(): row for row in found}
+
+
+def _of_group(label: str, runs: Sequence[Outcome]) -> list[Row]:
+    if criteria.have_validation(runs):
+        deciding = [run for run in runs if run.only_tunes] or runs
         if len(splits := {run.settings.get(SPLIT) for run in deciding}) > 1:
             raise ConfigError(f"label={label!r} has runs with {SPLIT} in {splits}; use one value")
         reported = [run for run in runs if not run.only_tunes] or deciding
-        metric = "eval/loss" if any(splits) else _validation_loss(deciding)
-        return _tuned(label, deciding, reported, metric)
-    if metric := _validation_loss(runs):
-        return _tuned(label, runs, runs, metric)
-    found: dict[str, Row] = {}
-    for name, alike in _apart(label, runs, RATE).items():
-        found |= _tuned(name, alike, alike, TRAINING_LOSS)
-    return found
-
-
-def _validation_loss(runs: Sequence[Outcome]) -> str:
-    names = sorted({name for run in runs for name in run.metrics if name.endswith("/loss")})
-    return next((name for name in names if name.startswith(f"eval/{VALIDATION}/")), "")
+        return _tuned(deciding, reported, criteria.of_validation(deciding))
+    has_rates = RATE in varying(run.settings for run in runs if run.summary)
+    if has_rates and (tune_on := runs[0].tune_on):
+        raise ConfigError(
+            f"{tune_on=} needs validation data, but {label=} has none; add runs with {SPLIT}"
+        )
+    alike = grouped(runs, conditions.among(runs, {RATE}))
+    return [row for each in alike for row in _tuned(each, each, Criterion(TRAINING_LOSS))]
 
 
 def _tuned(
-    label: str, deciding: Sequence[Outcome], reported: Sequence[Outcome], metric: str
-) -> dict[str, Row]:
+    deciding: Sequence[Outcome], reported: Sequence[Outcome], criterion: Criterion
+) -> list[Row]:
     if not (fields := varying(run.settings for run in deciding)):
-        return {name: Row(runs) for name, runs in _apart(label, reported).items()}
-    tried = _grouped(deciding, fields)
+        return [Row(runs) for runs in _apart(reported)]
+    tried = grouped(deciding, fields)
     hopeful = [run for runs in tried if not any(x.diverged for x in runs) for run in runs]
     has_ended = all(run.summary for run in hopeful)
-    if not (has_ended and all(metric in run.metrics for run in hopeful)):
-        how = UNTUNED if has_ended else POSTPONED
-        return {name: Row(runs, how=how) for name, runs in _apart(label, deciding).items()}
-    losses = [({x: runs[0].settings.get(x) for x in fields}, _loss(runs, metric)) for runs in tried]
-    best, loss = min(losses, key=lambda each: each[1])
-    edges = [x for x in fields if _is_edge(best[x], [values[x] for values, _ in losses])]
-    how = BY_TRAINING if metric == TRAINING_LOSS else BY_VALIDATION
-    candidates = reported if loss < math.inf else deciding
-    at_best = [run for run in candidates if all(run.settings.get(x) == best[x] for x in fields)]
-    apart = _apart(label, at_best) or {label: []}
-    return {name: Row(runs, best, edges, losses, how) for name, runs in apart.items()}
+    if not (has_ended and all(criterion.metric in run.metrics for run in hopeful)):
+        return [Row(runs, how=UNTUNED if has_ended else POSTPONED) for runs in tried]
+    scores = [({x: own[0].settings.get(x) for x in fields}, _mean(own, criterion)) for own in tried]
+    best, score = min(scores, key=lambda each: criterion.sign * each[1])
+    if criterion.sign * score == math.inf:
+        return [Row(tried[0], scores=scores)]
+    edges = [x for x in fields if _is_edge(best[x], [values[x] for values, _ in scores])]
+    title = criteria.title(criterion.metric, is_validation=True)
+    how = BY_TRAINING if criterion.metric == TRAINING_LOSS else f"Tuned on {title}."
+    at_best = [run for run in reported if all(run.settings.get(x) == best[x] for x in fields)]
+    return [Row(runs, best, edges, scores, how) for runs in _apart(at_best) or [[]]]
 
 
-def _loss(runs: Sequence[Outcome], metric: str) -> float:
-    mean = np.mean([math.nan if run.diverged else run.final(metric) for run in runs])
-    return math.inf if np.isnan(mean) else float(mean)
+def _mean(runs: Sequence[Outcome], criterion: Criterion) -> float:
+    mean = np.mean([math.nan if run.diverged else run.final(criterion.metric) for run in runs])
+    return criterion.sign * math.inf if np.isnan(mean) else float(mean)
 
 
 def _is_edge(value: Any, tried: Sequence[Any]) -> bool:
@@ -105,45 +151,5 @@ def _is_edge(value: Any, tried: Sequence[Any]) -> bool:
     return len(set(grid)) > 1 and value in (min(grid), max(grid))
 
 
-def _grouped(runs: Sequence[Outcome], fields: Sequence[str]) -> list[list[Outcome]]:
-    groups: dict[str, list[Outcome]] = {}
-    for run in runs:
-        groups.setdefault(repr([run.settings.get(x) for x in fields]), []).append(run)
-    return list(groups.values())
-
-
-def _apart(label: str, runs: Sequence[Outcome], *but: str) -> dict[str, list[Outcome]]:
-    """Groups runs by their settings, and names each group by the values that differ."""
-    fields = [x for x in varying(run.settings for run in runs) if x not in but]
-    groups = _grouped(runs, fields)
-    return {named(label, {x: each[0].settings.get(x) for x in fields}): each for each in groups}
-
-
-def varying(settings: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Returns the fields that do not have one value in all of `settings`."""
-    every = list(settings)
-    fields = dict.fromkeys(field for each in every for field in each)
-    return [x for x in fields if len({repr(each.get(x)) for each in every}) > 1]
-
-
-def named(label: str, values: Mapping[str, Any]) -> str:
-    """Returns the name of a row.
-
-    >>> named("dsgd", {"topology.name": "ring", "algorithm.momentum": 0.5})
-    'dsgd, topology=ring, momentum=0.5'
-    """
-    parts = [f"{short(field)}={value}" for field, value in values.items()]
-    return ", ".join([str(label), *parts]) if parts else label
-
-
-def short(field: str) -> str:
-    """Returns what a table calls a config field."""
-    return field.removesuffix(".name").removeprefix("algorithm.")
-
-
-def default_labels(runs: Sequence[tuple[str, Mapping[str, Any]]]) -> list[str]:
-    """Names runs, given their algorithms and overrides, by all that differs but seed and rate."""
-    fields = set(varying(x for _, x in runs)) - {"seed", RATE, "algorithm.name"}
-    if len({x.get(SPLIT) for _, x in runs} - {None}) < 2:
-        fields.discard(SPLIT)
-    return [named(name, {k: x[k] for k in sorted(fields & x.keys())}) for name, x in runs]
+def _apart(runs: Sequence[Outcome]) -> list[list[Outcome]]:
+    return grouped(runs, varying(run.settings for run in runs))

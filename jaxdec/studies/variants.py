@@ -14,8 +14,8 @@ from jaxdec.loop import batched
 from jaxdec.models import builders
 from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.program import Program
+from jaxdec.studies.criteria import VALIDATION
 from jaxdec.studies.merging import merged
-from jaxdec.studies.tuning import VALIDATION
 from jaxdec.trainer import arguments
 from jaxdec.trainer.experiment import Experiment
 
@@ -33,12 +33,7 @@ class Variant:
     """
 
     def __init__(self, shared: Mapping[str, Any], overrides: Mapping[str, Any]):
-        if not isinstance(overrides, Mapping):
-            raise ConfigError(
-                f"the variant {overrides!r} must be a dict of arguments for fit, "
-                "as in dict(nodes=4)"
-            )
-        given = merged(shared, replayable(overrides))
+        given = merged(shared, overrides)
         for name, instead in {"seed": "seeds", "workdir": "workdir", "verbose": "verbose"}.items():
             if name in given:
                 raise ConfigError(

@@ -17,37 +17,42 @@ from jaxdec.identity import record
 from jaxdec.identity import saved as fingerprint
 from jaxdec.identity.record import Identity
 from jaxdec.loop import messages
-from jaxdec.loop.reporting.metrics import history_of, read_records
+from jaxdec.loop.reporting.metrics import history_of, logged_by_callbacks, read_records
 from jaxdec.migration import corrections
 from jaxdec.migration import sweeps as migration
-from jaxdec.studies import edits, rows, training_loss, tuning
+from jaxdec.studies import conditions, edits, rows, training_loss
 from jaxdec.studies.outcome import SPLIT, Outcome
 from jaxdec.studies.sweep_workdirs import actual
 from jaxdec.workdir import workdir
 
 # {"format": 2, "runs": [entry, ...]}, with all runs of the latest `compare` or sweep. An entry has
 # "label", "seed", "settings" and "folder", or in place of that a "row" of results.jsonl. It may
-# have "diverged" and "outdated", which give the reason. A sweep also notes its "files", and for
-# each entry the config's "file" and a digest of the "used" code, for `edits`, and the "config"
-# that its workdir must hold, from `sweep_workdirs.expected`.
+# have the user's "tune" and "tune_on", and "diverged" and "outdated", which give the reason.
+# A sweep also notes its "files", and for each entry the config's "file" and a digest of the "used"
+# code, for `edits`, and the "config" that its workdir must hold, from `sweep_workdirs.expected`.
 INDEX = "comparison.json"
 Entry = dict[str, Any]
 _Described = tuple[dict[str, Any], dict[str, Any]]  # A run's config and fingerprint.
 
 
-def run_path(variant: str, seed: int, rate: float | None) -> str:
+def run_path(variant: str, seed: int, rate: float | None, condition: str | None = None) -> str:
     """Returns the folder of a run, relative to the workdir of its comparison.
 
-    If `variant` has to be changed to make a folder name, a hash of it is appended. The example
+    If a name has to be changed to make a folder name, a hash of it is appended. The example
     shows this hash as "...".
 
     >>> run_path("ring", 0, None), run_path("Ring / 8", 1, 0.01)
     ('ring/seed_0', 'ring_8.../lr_0.01/seed_1')
     """
-    name = re.sub(r"[^a-z0-9-]+", "_", variant.lower())[:60] or "_"
-    if name != variant:  # Keeps "a/b" apart from "A b".
-        name += f".{hashlib.sha256(variant.encode()).hexdigest()[:6]}"
+    name = "/".join(_folder_name(x) for x in (variant, condition) if x is not None)
     return f"{name}/seed_{seed}" if rate is None else f"{name}/lr_{rate}/seed_{seed}"
+
+
+def _folder_name(text: str) -> str:
+    name = re.sub(r"[^a-z0-9-]+", "_", text.lower())[:60] or "_"
+    if name != text:  # Keeps "a/b" apart from "A b".
+        name += f".{hashlib.sha256(text.encode()).hexdigest()[:6]}"
+    return name
 
 
 def write_index(folder: storage.Path, entries: Sequence[Entry], **others: Any) -> None:
@@ -56,20 +61,26 @@ def write_index(folder: storage.Path, entries: Sequence[Entry], **others: Any) -
 
 
 def sweep_entries(
-    lines: Sequence[rows.Row], configs: Sequence[Mapping[str, Any]], labels: Sequence[str | None]
+    lines: Sequence[rows.Row], configs: Sequence[Mapping[str, Any]], options: Sequence[Entry]
 ) -> list[Entry]:
-    """Returns the entries of a sweep's runs, given their rows and their configs by dotted name."""
+    """Returns the entries of a sweep's runs.
+
+    Each run has a row, a config by dotted name, and those of "label", "tune" and "tune_on" that
+    `add` has got for it.
+    """
     every = [
         (config["algorithm.name"], json.loads(json.dumps(line["overrides"])))
         for line, config in zip(lines, configs, strict=True)
     ]
-    unlabelled = [x for x, label in zip(every, labels, strict=True) if label is None]
-    defaults = iter(tuning.default_labels(unlabelled))
-    fields = [x for x in tuning.varying(overrides for _, overrides in every) if x != "seed"]
+    unlabelled = [i for i, given in enumerate(options) if "label" not in given]
+    tune = {field for i in unlabelled for field in options[i].get("tune", ())}
+    defaults = iter(conditions.default_labels([every[i] for i in unlabelled], tune))
+    fields = [x for x in conditions.varying(overrides for _, overrides in every) if x != "seed"]
     entries = []
-    for line, config, label, (_, own) in zip(lines, configs, labels, every, strict=True):
+    for line, config, given, (_, own) in zip(lines, configs, options, every, strict=True):
         settings = {x: config.get(x, own.get(x)) for x in (*fields, SPLIT)}
-        entry = {"label": next(defaults) if label is None else label, "seed": config["seed"]}
+        entry = given if "label" in given else {"label": next(defaults)} | given
+        entry = entry | {"seed": config["seed"]}
         entry["settings"] = {name: x for name, x in settings.items() if x is not None}
         entries.append(
             entry | ({"folder": line["workdir"]} if "workdir" in line else {"row": line})
@@ -77,22 +88,29 @@ def sweep_entries(
     return entries
 
 
+def as_listed(entry: Entry, run: Outcome | None = None) -> Outcome:
+    """Returns a run with what its entry says about the study. By default, it has not begun."""
+    run = run or Outcome(ConfigDict({"seed": entry["seed"]}), {}, {})
+    return dataclasses.replace(
+        run,
+        settings=entry["settings"],
+        diverged=run.diverged or (None if run.summary else entry.get("diverged")),
+        only_tunes=SPLIT in entry["settings"],
+        tune=entry.get("tune", ()),
+        tune_on=entry.get("tune_on"),
+    )
+
+
 def outcomes(folder: storage.Path, entries: Sequence[Entry]) -> dict[str, list[Outcome]]:
     """Reads the runs of an index by their labels. An outdated run counts as not begun."""
     found: dict[str, list[Outcome]] = {}
     for entry in entries:
+        run = None
         if "row" in entry:
             run = rows.as_outcome(entry["row"])
-        elif entry.get(rows.OUTDATED) or not workdir.has_begun(folder / entry["folder"]):
-            run = Outcome(ConfigDict({"seed": entry["seed"]}), {}, {})
-        else:
+        elif not entry.get(rows.OUTDATED) and workdir.has_begun(folder / entry["folder"]):
             run = read_run(folder / entry["folder"])
-        diverged = run.diverged or (None if run.summary else entry.get("diverged"))
-        settings = entry["settings"]
-        run = dataclasses.replace(
-            run, settings=settings, diverged=diverged, only_tunes=SPLIT in settings
-        )
-        found.setdefault(entry["label"], []).append(run)
+        found.setdefault(entry["label"], []).append(as_listed(entry, run))
     return found
 
 
@@ -226,13 +244,15 @@ def read_run(folder: storage.Path) -> Outcome:
     config = ConfigDict(workdir.read_config(folder, str(folder)))
     summary = _read_json(folder / "summary.json")
     error = None if summary else workdir.read_if_exists(folder / workdir.DIVERGED)
+    records = [] if error else read_records(folder)
     return Outcome(
         config,
-        {} if error else history_of(read_records(folder)),
+        history_of(records),
         summary and summary | training_loss.read(folder),
         {x: config[x] for x in [SPLIT] if config[x] is not None},
         error.decode() if error else None,
         messages=_read_json(folder / messages.FILE),
+        logged=set(logged_by_callbacks(records)),
     )
 
 

@@ -1,7 +1,7 @@
 """Print a table of existing runs, and plot their curves in one figure.
 
-Each method is a row at its best settings, as mean ± standard error over seeds. A single run of a
-sweep also gets its own plots.
+Each method is a row at its best settings, as mean ± standard error over seeds. Each condition is a
+column, and a panel of the figure. A single run of a sweep also gets its own plots.
 """
 
 import argparse
@@ -27,7 +27,11 @@ def main(argv: list[str] | None = None) -> int:
         "(default: comparison.png)",
     )
     parser.add_argument("--png", help="like --out, for a PNG file")
-    parser.add_argument("--x", choices=X_AXES, default="steps", help="the horizontal axis")
+    parser.add_argument(
+        "--x",
+        default="steps",
+        help=f"the horizontal axis: {', '.join(X_AXES)}, or a condition such as data.alpha",
+    )
     parser.add_argument("--y", help="the metric to compare (default: the test loss)")
     parser.add_argument("--reach", help="add the cost of reaching this value, in the unit of --x")
     parser.add_argument("--link", help="for --x=seconds: the network rate, such as 1Gbit/s")

@@ -1,38 +1,28 @@
 """`Comparison` tunes, tabulates and plots made-up runs."""
 
 import csv
+import dataclasses
 import re
 
 import pytest
 import scipy.stats
-from ml_collections import ConfigDict
 
 import jaxdec
 from jaxdec.errors import ConfigError
 from jaxdec.studies import tuning
-from jaxdec.studies.outcome import RATE, SPLIT, TRAINING_LOSS, Outcome
+from jaxdec.studies.outcome import RATE, TRAINING_LOSS
 from tests.support import runs
+from tests.support.outcomes import run
 
 
-def run(*losses, seed=0, rate=0.1, tunes=False, summary=(), **settings):
-    """Returns a run with these losses at steps 10 and 20. With fewer, it is unfinished."""
-    config = ConfigDict({"steps": 20, "seed": seed, "batch_size": 8})
-    settings |= {RATE: rate} | ({SPLIT: 0.1} if tunes else {})
-    if losses == (None,):
-        return Outcome(config, {}, {}, settings, "diverged", tunes)
-    speed = {"steps_per_second": 2, "tokens_per_second": 200}
-    final = {"steps": 20, "eval/loss": losses[1], **speed, **dict(summary)} if losses[1:] else {}
-    history = {"eval/loss": dict(zip((10, 20), losses, strict=False))} if losses else {}
-    return Outcome(config, history, final, settings, None, tunes)
-
-
-def test_validation_chooses_all_settings_and_a_diverged_seed_disqualifies():
+def test_validation_chooses_all_tuned_fields_and_a_diverged_seed_disqualifies():
     losses = {(1, 0): (0, None), (2, 0): (2, 2), (2, 5): (1, 2), (3, 0): (0, 4)}
     tried = [
         run(*([None] if x is None else [9, x]), seed=seed, rate=rate, beta=beta, tunes=True)
         for (rate, beta), each in losses.items()
         for seed, x in enumerate(each)
     ]
+    tried = [dataclasses.replace(x, tune=["beta"]) for x in tried]
     tested = [run(9, -rate, seed=7, rate=rate, beta=beta) for rate, beta in losses]
     [row] = tuning.rows("a", tried + tested).values()
     assert (row.best, row.edges, row.runs) == ({RATE: 2, "beta": 5}, ["beta"], [tested[2]])
@@ -58,6 +48,30 @@ def test_differences_are_paired_by_seed_and_a_miss_is_not_averaged_away():
     a, b = (dict(zip(table.header, row, strict=True)) for row in table.rows)
     assert b["minus first"] == f"+0.30 ± {scipy.stats.sem([0.2, 0.2, 0.5]):.2f}"
     assert (a["tokens to 2.5"], b["tokens to 2.5"]) == ("1,330 ± 330", "2 of 3 reached it")
+
+
+def test_a_table_has_even_digits_percentages_and_a_bold_winner():
+    scores = {"a": [0.901], "b": [0.9588], "c": [0.99, None]}
+    study = jaxdec.Comparison(
+        {
+            name: [run(9, 1, summary={"eval/accuracy": x}) if x else run(None) for x in each]
+            for name, each in scores.items()
+        }
+    )
+    table = study.cells(y="eval/accuracy")
+    assert table.header[2:4] == ["test accuracy (%)", "minus first"]
+    assert [row[2] for row in table.rows] == ["90.10", "95.88", "99.00"]
+    assert "| **95.88** |" in table.as_markdown()  # A method that diverged once is not the best.
+    assert table.as_latex().count("textbf") == table.as_latex().count(r"\textbf{95.88}") == 1
+    losses = {"a": [run(9, 0.901)], "b": [run(9, 0.9588)], "c": [run(9, 3e20)], "d": [run(9, 0)]}
+    shown = [row[2] for row in jaxdec.Comparison(losses).cells().rows]
+    assert shown == ["0.9010", "0.9588", "3.00e+20", "0.0000"]
+
+
+def test_a_method_that_always_diverged_has_no_winning_rate():
+    study = jaxdec.Comparison({"a": [run(None, rate=x, tunes=True) for x in (1, 2)]})
+    assert (study.table[0]["learning_rate"], study.cells().rows[0][1]) == (None, "–")
+    assert "†" not in str(study)
 
 
 def test_labels_stay_text_in_every_format(tmp_path):

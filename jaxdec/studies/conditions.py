@@ -1,0 +1,77 @@
+"""Tells a study's hyperparameters from its conditions, and names rows by their settings."""
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+from jaxdec.config.defaults import FIELDS
+from jaxdec.studies.outcome import RATE, SPLIT, Outcome
+
+CONDITION = "condition"  # The setting that holds a name from `compare(conditions=...)`.
+_COMMUNICATION = ("keep", "delay", "fragments", "hub_gb_per_hour")
+HYPERPARAMETERS = frozenset(
+    field
+    for field, (default, _) in FIELDS.items()
+    if field.startswith(("algorithm.", "outer.", "schedule."))
+    and field.partition(".")[2] not in _COMMUNICATION
+    and (default in (int, float) or type(default) in (int, float))
+)
+
+
+def tunable(runs: Sequence[Outcome]) -> frozenset[str]:
+    """Returns the fields that validation data may choose for a label's runs."""
+    return HYPERPARAMETERS.union(*(run.tune for run in runs))
+
+
+def among(runs: Sequence[Outcome], tuned: Collection[str]) -> list[str]:
+    """Returns the conditions in which runs differ, if the fields `tuned` are chosen."""
+    return [x for x in varying(run.settings for run in runs) if x not in tuned and x != SPLIT]
+
+
+def varying(settings: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Returns the fields that do not have one value in all of `settings`."""
+    every = list(settings)
+    fields = dict.fromkeys(field for each in every for field in each)
+    return [x for x in fields if len({repr(each.get(x)) for each in every}) > 1]
+
+
+def grouped(runs: Sequence[Outcome], fields: Sequence[str]) -> list[list[Outcome]]:
+    """Groups runs by their values of `fields`."""
+    groups: dict[str, list[Outcome]] = {}
+    for run in runs:
+        groups.setdefault(repr([run.settings.get(x) for x in fields]), []).append(run)
+    return list(groups.values())
+
+
+def named(label: str, values: Mapping[str, Any]) -> str:
+    """Returns the name of a row.
+
+    >>> named("dsgd", {"topology.name": "ring", "algorithm.momentum": 0.5, CONDITION: "IID"})
+    'dsgd, topology=ring, momentum=0.5, IID'
+    """
+    parts = [f"{x}" if k == CONDITION else f"{short(k)}={x}" for k, x in values.items()]
+    return ", ".join([str(label), *parts]) if parts else label
+
+
+def short(field: str) -> str:
+    """Returns what a table calls a config field."""
+    return field.removesuffix(".name").removeprefix("algorithm.")
+
+
+def shown(value: object) -> str:
+    """Returns a field's value as a table or a figure shows it."""
+    return f"{value:g}" if isinstance(value, float) else str(value)
+
+
+def default_labels(
+    runs: Sequence[tuple[str, Mapping[str, Any]]], tune: Collection[str] = ()
+) -> list[str]:
+    """Names runs, given their algorithms and overrides.
+
+    Validation data would choose among the hyperparameters of one label. Those that differ therefore
+    enter the labels, except for the rate and the fields in `tune`.
+    """
+    splits = {x.get(SPLIT) for _, x in runs} - {None}
+    fields = set(varying(x for _, x in runs)) & HYPERPARAMETERS - {RATE, *tune} if splits else set()
+    if len(splits) > 1:
+        fields.add(SPLIT)
+    return [named(name, {k: x[k] for k in sorted(fields & x.keys())}) for name, x in runs]

@@ -1,0 +1,122 @@
+"""Says which metric chooses a method's settings, and whether a metric should fall or rise."""
+
+import re
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from ml_collections import ConfigDict
+
+from jaxdec import errors
+from jaxdec.config import factories, used_code
+from jaxdec.loop.reporting.metrics import OF_NODES
+from jaxdec.studies.outcome import Outcome
+
+VALIDATION = "validation"  # The name of the test set that `compare` tunes on.
+_PREFIX = f"eval/{VALIDATION}/"
+_GLOBAL = (*factories.ALL_REDUCING, "slowmo")  # They average over all nodes on any graph.
+
+
+class Criterion(NamedTuple):
+    """A metric, with the sign 1 if lower values are better, and -1 if higher ones are."""
+
+    metric: str
+    sign: int = 1
+
+
+def measure(metric: str) -> str:
+    """Returns the name of a metric without the suffix for the nodes' models."""
+    return re.sub(f"({'|'.join(OF_NODES)})$", "", metric)
+
+
+def usual_sign(metric: str) -> int | None:
+    """Returns the sign of a loss, an accuracy or the consensus distance, and otherwise None."""
+    if measure(metric).endswith(("loss", "consensus_distance")):
+        return 1
+    return -1 if measure(metric).endswith("accuracy") else None
+
+
+def title(metric: str, *, is_validation: bool) -> str:
+    """Returns what a table calls a metric. With `is_validation`, a split has replaced the test set.
+
+    >>> title("eval/loss_node_mean", is_validation=False)
+    'test loss of nodes'
+    """
+    if metric.startswith("eval/") and metric.count("/") == 1:
+        metric = metric.replace("eval", VALIDATION if is_validation else "test", 1)
+    return re.sub("[/_]", " ", metric.removeprefix("eval/").replace("_node_mean", " of nodes"))
+
+
+def parse(tune_on: object) -> Criterion:
+    """Returns the criterion that the argument `tune_on` states, or raises a `ConfigError`.
+
+    >>> parse("eval/accuracy").sign, parse("min:eval/error")
+    (-1, Criterion(metric='eval/error', sign=1))
+    """
+    if not isinstance(tune_on, str):
+        raise errors.ConfigError(f"{tune_on=} must name a metric, such as 'eval/accuracy'")
+    direction, _, metric = tune_on.partition(":")
+    if direction in ("min", "max"):
+        return Criterion(metric, 1 if direction == "min" else -1)
+    if sign := usual_sign(tune_on):
+        return Criterion(tune_on, sign)
+    raise errors.ConfigError(
+        f"{tune_on=} does not say whether that metric should fall or rise; use 'min:{tune_on}' or "
+        f"'max:{tune_on}'"
+    )
+
+
+def have_validation(runs: Sequence[Outcome]) -> bool:
+    """Returns whether some of the runs were evaluated on validation data."""
+    return any(run.only_tunes or _validation_loss(run) for run in runs)
+
+
+def of_validation(runs: Sequence[Outcome]) -> Criterion:
+    """Returns the criterion for runs with validation data.
+
+    Raises:
+      ConfigError: `tune_on` names no metric of a finished run's validation.
+    """
+    finished = [run for run in runs if run.summary]
+    if tune_on := runs[0].tune_on:
+        metric, sign = parse(tune_on)
+        recorded = [_recorded(run, metric) for run in finished]
+        return Criterion(recorded[0] if recorded else metric, sign)
+    loss = next(filter(None, map(_validation_loss, runs)), "eval/loss")
+    return Criterion(loss + "_node_mean" * (bool(finished) and all(map(_is_personal, finished))))
+
+
+def _validation_loss(run: Outcome) -> str | None:
+    names = (x for x in run.metrics if x.startswith(_PREFIX) and x.endswith("/loss"))
+    return min(names, default=None)
+
+
+def _recorded(run: Outcome, metric: str) -> str:
+    """Returns the name under which a run has the metric on its validation data."""
+    names = {name: name for name in sorted(run.metrics) if not name.endswith("_nodes")}
+    if not run.is_validated:  # The other evaluations are those of the test data.
+        validated = {x: x for x in names if x.startswith(_PREFIX)}
+        names = {x: x for x in names if not x.startswith("eval/") or x in run.logged}
+        names |= {x.replace(_PREFIX, "eval/", 1): x for x in validated} | validated
+    if metric not in names:
+        raise errors.ConfigError(
+            f"tune_on={run.tune_on!r} names no metric of the validation runs; "
+            + errors.suggestion(metric, list(names))
+        )
+    return names[metric]
+
+
+def _is_personal(run: Outcome) -> bool:
+    """Returns whether each node keeps its own model, and is evaluated only on its own data."""
+    losses = [x for x in run.metrics if re.fullmatch("eval/(.*/)?loss", x) and x not in run.logged]
+    # Only data that belongs to the nodes has this metric.
+    is_own = bool(losses) and all(f"{name}_worst_tenth" in run.metrics for name in losses)
+    return is_own and "algorithm" in run.config and not _resets_nodes(run.config)
+
+
+def _resets_nodes(config: ConfigDict) -> bool:
+    """Returns whether a global average replaces the nodes' models."""
+    name = config.outer.name if config.local_steps else config.algorithm.name
+    if name == factories.OWN or name in used_code.registered(config):
+        return False  # The user's method may exchange only a part of the model.
+    is_complete = config.topology.name == "complete" and not config.topology.lazy
+    return is_complete or bool(config.topology.mean_every) or name in _GLOBAL
