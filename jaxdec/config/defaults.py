@@ -107,6 +107,11 @@ FIELDS: dict[str, tuple[object, str]] = {
         "How much each node's loss counts: 'equal', or 'examples' for its number of training "
         "examples, which minimizes the loss of the pooled data.",
     ),
+    "scored_nodes": (
+        object,
+        "The nodes that count in the mean model, the scores, the logged loss, consensus and the "
+        "check for divergence, such as (0, 1, 2). The others still train and send. None means all.",
+    ),
     "mesh": (
         ConfigDict,
         "Sizes of the device mesh axes. Their product is the number of devices, and node × local "
@@ -400,8 +405,9 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "data.validation_split": (
         float,
-        "Fraction at the end of the training set that is held out and evaluated instead of the "
-        "test set. With any fraction, translation evaluates its own validation split.",
+        "Fraction at the end of the training set, or of each node's own, that is held out and "
+        "evaluated instead of the test set. With any fraction, translation evaluates its own "
+        "validation split.",
     ),
     "data.context": (int, "Tokens per example (text datasets), or per packed row (conversations)."),
     "data.pack": (

@@ -260,6 +260,12 @@ class Settings:
         return scaling.for_nodes(self.nodes, b2, self.algorithm.clip_norm)
 
     @property
+    def scored(self) -> np.ndarray | None:
+        """Whether each node is among `config.scored_nodes`, or None if that is not set."""
+        chosen = self.config.scored_nodes
+        return None if chosen is None else np.isin(np.arange(self.nodes), chosen)
+
+    @property
     def has_masses(self) -> bool:
         """Whether nodes can be absent, or count unequally. See `gossip.given.Given`."""
         return self.participation != 1 or self.weight_nodes != "equal" or bool(self.loss_weights)

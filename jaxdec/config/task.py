@@ -27,6 +27,7 @@ OBJECTS = "jaxdec.fit"
 # The config group for a user's own fields whose names jaxdec has taken since. The key of a field in
 # another group has a slash, as in "algorithm/scale_to_nodes".
 SHADOWED = "shadowed_fields"
+VALIDATION = "validation"  # The name of the test set that a study tunes on.
 _UNNAMED = "config.py"  # The name of a stored config file that defines no task.
 _compile = functools.lru_cache(16)(compile)  # A sweep executes its file twice for each run.
 
@@ -71,6 +72,9 @@ class Task:
         is called once, on the final mean model.
       trainable: An NNX filter that selects the parameters to train, such as `nnx.LoRAParam`. If
         None, all parameters are trained.
+      validation: The data on which a sweep chooses its settings, in any format of `test`. Its
+        metrics begin with "eval/validation/".
+      callbacks: Functions that receive a `Progress` after each evaluation, as for `fit`.
 
     Examples:
       >>> import numpy as np, jaxdec
@@ -87,6 +91,20 @@ class Task:
     test: Data | Examples | None = None
     scores: Callable[[Any], dict[str, Any]] | None = None
     trainable: Trainable = None
+    validation: Data | EachNode | None = None
+    callbacks: Any = ()
+
+    def __post_init__(self) -> None:
+        if not (self.scores is None or callable(self.scores)):
+            raise ConfigError(f"scores={self.scores!r} must be a function that takes the model")
+        given = self.callbacks
+        listed = (given,) if callable(given) else tuple(given or ())
+        if not all(callable(each) and not isinstance(each, type) for each in listed):
+            raise ConfigError(
+                f"callbacks={given!r} must be a list of functions, or of objects such as "
+                "jaxdec.EarlyStopping()"
+            )
+        object.__setattr__(self, "callbacks", listed)
 
 
 def record_file(config: ConfigDict, path: str) -> None:

@@ -169,6 +169,7 @@ def validate(
         )
     settings = resolve(config, graphs, loss_weights)
     _check_masses(settings)
+    _check_scored_nodes(config)
     _check_unbalanced_graph(settings)
     _check_coarse_formats(settings)
     check_gossip_momentum(settings)
@@ -395,6 +396,16 @@ def _check_masses(settings: Settings) -> None:
     ):
         if conflicts:
             raise ConfigError(f"{named} cannot be combined with {what}; {remedy}, or use {other}")
+
+
+def _check_scored_nodes(config: ConfigDict) -> None:
+    if (chosen := config.scored_nodes) is None:
+        return
+    named, is_list = f"config.scored_nodes={chosen!r}", isinstance(chosen, tuple | list)
+    if not (is_list and chosen and all(type(i) is int and 0 <= i < config.nodes for i in chosen)):
+        raise ConfigError(f"{named} must be a tuple of nodes from 0 to {config.nodes - 1}, or None")
+    if config.elastic:
+        raise ConfigError(f"{named} needs a fixed set of nodes; set config.elastic=False")
 
 
 def _check_options(settings: Settings) -> None:
@@ -627,6 +638,7 @@ def _check_features(config: ConfigDict, settings: Settings) -> None:
         ("algorithm.order", config.algorithm.order, None, Feature.ANY_ALGORITHM),
         ("algorithm.delayed", settings.algorithm.delayed, False, Feature.DELAYED),
         ("topology.mean_every", config.topology.mean_every, None, Feature.ANY_ALGORITHM),
+        ("scored_nodes", config.scored_nodes, None, Feature.SCORED_NODES),
         ("skip_batches", config.skip_batches, None, Feature.SKIPPED_BATCHES),
         ("mesh.local", settings.mesh.local, 1, Feature.HIERARCHY),
         ("mesh.model", settings.mesh.model, 1, Feature.SHARDED_MODEL),

@@ -26,12 +26,12 @@ def resized(config: ConfigDict, nodes: int) -> ConfigDict:
     """Returns the config for another number of nodes, with the same batch for each."""
     batch_size = config.batch_size // config.nodes * nodes
     sizes = {"nodes": nodes, "batch_size": batch_size, "node_microbatches": None}
-    return changed(config, **sizes, mesh={"node": None})
+    return changed(config, **sizes, scored_nodes=None, mesh={"node": None})
 
 
 def merged(config: ConfigDict, count: int) -> ConfigDict:
     """Returns a synchronous config in which the devices of `count` nodes form one node."""
-    config = changed(config, nodes=config.nodes // count, node_microbatches=None)
+    config = changed(config, nodes=config.nodes // count, node_microbatches=None, scored_nodes=None)
     config.mesh.data *= count
     config.eval_batch = config.eval_batch and config.eval_batch * count
     if not engine_table.row(config.engine).is_synchronous:

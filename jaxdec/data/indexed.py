@@ -280,6 +280,11 @@ def examples(
 
 def with_validation(train: Any, share: float) -> tuple[Any, Any]:
     """Divides a result of `examples` into training examples and the last `share` of them."""
+    if train is None:
+        raise ConfigError(
+            f"config.data.validation_split={share} cannot divide train, which is an iterator; "
+            "pass arrays or an indexable dataset"
+        )
     if isinstance(train, Arrays | Indexed):
         first = last_share(len(train), share)
         return train.part(0, first), train.part(first, len(train))

@@ -239,13 +239,17 @@ class UserData:
                 self._stream = Stream(train, "train", batch_size, self.normalizer)
         if validation_split is None:
             self.add_test(test)
-        elif self.train is None:
-            raise ConfigError(
-                f"config.data.validation_split={validation_split} cannot divide train, which is an "
-                "iterator or is already split over the nodes; pass arrays or an indexable dataset"
-            )
+        elif isinstance(train, EachNode):
+            own = functools.cache(functools.partial(self._divided_own, train, validation_split))
+            self._source = EachNode(lambda node: own(node)[0])
+            self.own_test_sets[""] = lambda node: own(node)[1]
         else:
             self.train, self.test_sets[""] = with_validation(self.train, validation_split)
+
+    def _divided_own(self, train: EachNode, share: float, node: int) -> tuple[Any, Any]:
+        """Returns a node's training and validation data. With too few examples, it keeps all."""
+        own = self._examples(train.load(node), f"train({node})", self._batch_size // self._nodes)
+        return (own, None) if own and 0 < share * len(own) < 1 else with_validation(own, share)
 
     @property
     def test(self) -> Examples | list[Batch] | None:

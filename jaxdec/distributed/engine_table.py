@@ -19,6 +19,7 @@ class Feature(enum.Enum):
     COLUMN_STOCHASTIC = "graphs that are only column-stochastic, for push-sum"
     WIRE_COMPRESSION = "lossless `wire_compression`"
     NODE_MASSES = "`participation` and `weight_nodes`"
+    SCORED_NODES = "`scored_nodes`"
     OWN_TEST_SETS = "a test set for each node"
     OWN_STARTS = "initial weights for each node"
     SKIPPED_BATCHES = "`skip_batches`"
@@ -90,7 +91,7 @@ TABLE = {
         is_synchronous=True,
         features=_ALL
         - {Feature.HIERARCHY, Feature.NODE_COLLECTIVES, Feature.COLUMN_STOCHASTIC}
-        - {Feature.NODE_MASSES, Feature.DELAYED, Feature.SHARES},
+        - {Feature.NODE_MASSES, Feature.SCORED_NODES, Feature.DELAYED, Feature.SHARES},
     ),
     "async": Engine(
         Connection.MPI,

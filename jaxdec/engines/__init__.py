@@ -1,7 +1,7 @@
 """Connects and trains a run with the engine of `config.engine`, which is imported only then."""
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 
 from ml_collections import ConfigDict
 
@@ -9,7 +9,6 @@ from jaxdec import peers as protocol
 from jaxdec import storage
 from jaxdec.distributed import engine_table, script
 from jaxdec.distributed.world import World
-from jaxdec.loop.callbacks import Callback
 from jaxdec.loop.store import Store
 from jaxdec.run import balance
 from jaxdec.run.processes import JAX_PROCESSES, Processes
@@ -44,12 +43,12 @@ def connected(
             yield processes_of(world)
 
 
-def train(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback] = ()) -> Store:
+def train(run: Run, folder: storage.Path | None) -> Store:
     """Trains a run to its last step, unless it has already finished, and returns its store."""
     if run.config.clock.enabled:
         from jaxdec.engines.simulator import trainer
 
-        return trainer.train_run(run, folder, callbacks)
+        return trainer.train_run(run, folder)
     if run.settings.traits.is_one_program:
         from jaxdec.engines.spmd import train_run
     elif run.settings.traits.is_synchronous_mpi:
@@ -58,4 +57,4 @@ def train(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback] =
         from jaxdec.engines.asynchronous.trainer import train_run
     else:
         from jaxdec.engines.peers.trainer import train_run
-    return train_run(balance.with_measured_shares(run), folder, callbacks)
+    return train_run(balance.with_measured_shares(run), folder)

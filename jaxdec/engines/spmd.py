@@ -1,14 +1,11 @@
 """Synchronous training in which one compiled step updates all nodes."""
 
-from collections.abc import Sequence
-
 import jax
 
 from jaxdec import storage
 from jaxdec.distributed import hosts
 from jaxdec.errors import TrainingDivergedError
 from jaxdec.loop import lockstep, step_loop
-from jaxdec.loop.callbacks import Callback
 from jaxdec.loop.first_host_store import store_for
 from jaxdec.loop.lifecycle import start_run
 from jaxdec.loop.reporter import Reporter
@@ -18,7 +15,7 @@ from jaxdec.run import device_memory
 from jaxdec.run.run import Run
 
 
-def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:
+def train_run(run: Run, folder: storage.Path | None) -> Store:
     """Trains a run unless it has finished, and returns its store."""
     # The processes of a mesh must all compile, whatever each sees in its folder.
     has_ended = jax.process_count() == 1 and folder and (folder / "summary.json").exists()
@@ -28,7 +25,7 @@ def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callbac
         else None
     )
     store = store_for(run, folder)
-    with start_run(store, callbacks) as context, hosts.blaming_lost_hosts():
+    with start_run(store) as context, hosts.blaming_lost_hosts():
         if context is not None:
             store.measured = train(context, loop)
     return store

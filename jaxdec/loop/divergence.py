@@ -48,7 +48,7 @@ class Failures:
         allowed: NonFinite,
         bad_columns: Callable[[int], Sequence[str]] = lambda step: (),
     ):
-        self._program = program
+        self._program, self._scored = program, program.settings.scored
         self._allowed = allowed
         self._bad_columns = bad_columns
         self._in_a_row: dict[str, list[_Failure]] = {}
@@ -73,7 +73,7 @@ class Failures:
         for step, entry in enumerate(entries, taken - len(entries) + 1):
             if step <= self._checked:
                 continue
-            nodes = failed_nodes(entry)
+            nodes = failed_nodes(entry, self._scored)
             failed = [f"node {i}" for i in nodes]
             self._in_a_row = {x: self._in_a_row.get(x, []) for x in failed}
             if failed:
@@ -90,7 +90,7 @@ class Failures:
 
     def damage(self, state: Any) -> str:
         """Describes an array of this process that is newly non-finite, or returns ""."""
-        for name, level in non_finite(state).items():
+        for name, level in non_finite(state, self._scored).items():
             if level > self._allowed.get(name, 0):
                 return f"{_PARTS[name.split('.')[0]]} ({name})"
         return ""
@@ -131,8 +131,8 @@ class Failures:
         )
 
 
-def non_finite(state: Any) -> NonFinite:
-    """Finds the arrays of a state whose shards in this process are not finite."""
+def non_finite(state: Any, scored: np.ndarray | None = None) -> NonFinite:
+    """Finds the arrays of a state whose shards in this process are not finite on `scored` nodes."""
     arrays: dict[str, Any] = {}
     for part in _PARTS:
         arrays |= named_leaves({part: getattr(state, part)})
@@ -140,7 +140,7 @@ def non_finite(state: Any) -> NonFinite:
     # A delayed all-reduce keeps such a gradient, so that all nodes skip it in the next step.
     skipped = {"skip_state", feedback.UNSENT}
     arrays = {k: x for k, x in arrays.items() if _is_float(x) and skipped.isdisjoint(k.split("."))}
-    largest = {name: list(map(_largest, _own_shards(x))) for name, x in arrays.items()}
+    largest = {name: list(map(_largest, _own_shards(x, scored))) for name, x in arrays.items()}
     found = {}
     for name, values in largest.items():
         value = np.max([0.0, *map(float, values)])
@@ -156,10 +156,13 @@ def _is_float(x: Any) -> bool:
     return hasattr(x, "dtype") and jnp.issubdtype(x.dtype, jnp.inexact) and x.size > 0
 
 
-def _own_shards(x: Any) -> list[Any]:
-    if not isinstance(x, jax.Array):
-        return [x]
-    return [shard.data for shard in x.addressable_shards if shard.replica_id == 0]
+def _own_shards(x: Any, scored: np.ndarray | None) -> list[Any]:
+    shards = [((), x)]
+    if isinstance(x, jax.Array):
+        shards = [(each.index, each.data) for each in x.addressable_shards if each.replica_id == 0]
+    if scored is None:
+        return [data for _, data in shards]
+    return [data[rows] for index, data in shards if (rows := scored[index[:1]]).any()]
 
 
 def _largest(x: Any) -> Any:

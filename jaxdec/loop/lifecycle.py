@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import importlib.util
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 import jax
@@ -16,7 +16,6 @@ from jaxdec.config.settings import Settings
 from jaxdec.console import screen
 from jaxdec.errors import ConfigError, warn, warn_on_failure
 from jaxdec.loop import divergence, idle_devices, introduction, messages, tuning_checks
-from jaxdec.loop.callbacks import Callback
 from jaxdec.loop.data_order import DataOrder
 from jaxdec.loop.reporting import wandb_board
 from jaxdec.loop.reporting.callback_runner import CallbackRunner
@@ -47,7 +46,7 @@ def console_for(processes: Processes) -> Console:
 
 
 @contextlib.contextmanager
-def start_run(store: Store, callbacks: Sequence[Callback] = ()) -> Iterator[RunContext | None]:
+def start_run(store: Store) -> Iterator[RunContext | None]:
     """Yields all that a training loop needs, or None if the store's run has already finished.
 
     To finish the run, set `store.measured` inside the `with` block.
@@ -62,7 +61,7 @@ def start_run(store: Store, callbacks: Sequence[Callback] = ()) -> Iterator[RunC
             return
         for line in _introduction(store.run, store.folder):
             console.print(line, soft_wrap=True)
-        with _context(store, console, callbacks) as context:
+        with _context(store, console) as context:
             yield context
         store.records = context.log.history
         store.kept = None if context.callbacks is None else context.callbacks.best
@@ -183,7 +182,7 @@ def _hierarchy_note(program: Program) -> str | None:
 
 
 @contextlib.contextmanager
-def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> Iterator[RunContext]:
+def _context(store: Store, console: Console) -> Iterator[RunContext]:
     """Finds the run's starting state, and opens its logs and checkpoints."""
     run, folder, settings = store.run, store.folder, store.run.settings
     state, window, sent, position = store.start(functools.partial(console.print, soft_wrap=True))
@@ -221,7 +220,7 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
         if folder is not None:
             log.history = store.agreed(log.history)
             store.rewind_best(folder, _rewind(log, start, settings))
-        if callbacks:
+        if callbacks := run.task.callbacks:
             runner = CallbackRunner(callbacks, run.evaluator, folder, log, checkpoints.steps)
             if store.source is not None:
                 runner.inherit_best(store.source.folder, start, store.read_best)
@@ -238,7 +237,7 @@ def _context(store: Store, console: Console, callbacks: Sequence[Callback]) -> I
             runner,
             bytes_offset=offset,
             position=position,
-            non_finite=divergence.non_finite(state),
+            non_finite=divergence.non_finite(state, settings.scored),
         )
 
 

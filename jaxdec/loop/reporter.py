@@ -186,7 +186,7 @@ class Reporter:
             if host is not None:
                 tally = tally._replace(host=host)
             speed = self.session.throughput.lap(tally, rate)
-            self.session.log.training(self.step, entries, **speed)
+            self.session.log.training(self.step, entries, scored=self._run.settings.scored, **speed)
             self.window.clear()
 
     def save_and_evaluate(self, state: TrainState, sent: float, stops: bool) -> None:

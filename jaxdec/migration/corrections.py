@@ -28,7 +28,7 @@ def of_run(run: Run) -> list[str]:
     applies = {
         "test batches": is_recut and run.evaluator.coupled,
         "eval_examples": is_subset or (most and dataset.own_test_sets),
-        "the nodes' weights": program.masses is not None,
+        "the nodes' weights": settings.has_masses and program.masses is not None,
         "unequal shares": has_shares and (named.gossips or named.delayed),
         "recalibration": program.recalibrate_batches and (is_default or not settings.model_name),
         "the nodes' noise": (has_noise and named.is_method) or program.objective.advanced_keys,

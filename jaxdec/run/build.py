@@ -14,7 +14,7 @@ from jaxdec import data, limits, nodes
 from jaxdec._typing import PyTree
 from jaxdec.config import communication, factories, sharing, validate
 from jaxdec.config.settings import BuiltinData, Settings, resolve, resolve_data
-from jaxdec.config.task import Task, load
+from jaxdec.config.task import VALIDATION, Task, load
 from jaxdec.console import screen
 from jaxdec.data import sources
 from jaxdec.data.normalize import Normalizer
@@ -433,7 +433,9 @@ def _objective(
     """
     batch = settings.batches(dataset, parts, nodes).abstract()
     if isinstance(dataset, sources.UserData) and not dataset.test_sets:
-        dataset.add_test(task.test, batch)
+        if settings.config.data.validation_split is None:
+            dataset.add_test(task.test, batch)
+            dataset.add_test(task.validation, batch, VALIDATION)
         if dataset.own_test_sets:
             validate.check_own_tests(settings)
     if isinstance(task.model, sources.EachNode):

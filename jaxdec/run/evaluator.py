@@ -131,7 +131,8 @@ class Evaluator:
         # Unless the config asks for more, a process reads only its own nodes' private data.
         is_asked = settings.recalibrate_batches or settings.participation < 1
         is_private = self.data.dataset.train is None and not is_asked
-        nodes = program.own_nodes if is_private else range(settings.nodes)
+        nodes: Any = program.own_nodes if is_private else range(settings.nodes)
+        nodes = [i for i in nodes if settings.scored is None or settings.scored[i]] or nodes
         source = self.data.node_batches(nodes, program.recalibrate_batches)
         parts, drawn = len(nodes) * settings.accumulate, sources.drawn(source, 0, self._test_budget)
         return [rounds(pooled(batch, parts), parts, program.placement.n) for batch in drawn]
@@ -175,4 +176,5 @@ class Evaluator:
             frozen_specs=program.frozen_specs,
             node_metrics=node_metrics,
             weights_state=not program.pushes,
+            scored=settings.scored,
         )

@@ -171,15 +171,19 @@ class Program:
 
     @functools.cached_property
     def masses(self) -> np.ndarray | None:
-        """The weights of the nodes' losses, unless they are equal. All processes ask together."""
-        if self.given_rounds is None or self.pushes:
-            return None
-        sizes = np.asarray(self.given_rounds.masses, float)
+        """How much each node counts, unless all count equally. All processes ask together."""
+        sizes = np.ones(self.settings.nodes)
+        if self.given_rounds is not None and not self.pushes:
+            sizes = sizes * self.given_rounds.masses
+        if self.settings.scored is not None:
+            sizes = sizes * self.settings.scored
         return None if (sizes == sizes[0]).all() else sizes
 
     def node_weights(self, state: TrainState) -> Any:
         """Returns each node's weight in the mean model, or None if all count equally."""
-        return state.node_weights if self.pushes else self.masses
+        if not self.pushes or state.node_weights is None:
+            return self.masses
+        return state.node_weights if self.masses is None else state.node_weights * self.masses
 
     @functools.cached_property
     def recalibrate_batches(self) -> int:

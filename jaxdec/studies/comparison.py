@@ -10,6 +10,7 @@ import numpy as np
 from etils import epy
 
 from jaxdec import errors, storage
+from jaxdec.config.task import VALIDATION
 from jaxdec.loop.results.result import Result
 from jaxdec.studies import conditions, criteria, quantities, tables, tuning
 from jaxdec.studies.layout import Layout
@@ -270,7 +271,7 @@ class Comparison:
     def _scores(self) -> list[str]:
         """The names of the metrics to tabulate: all test metrics, or else the training loss."""
         tests = [name for name in self._metrics if name.startswith("eval/")]
-        tests.sort(key=lambda name: name.startswith(f"eval/{criteria.VALIDATION}/"))
+        tests.sort(key=lambda name: name.startswith(f"eval/{VALIDATION}/"))
         return tests or [name for name in self._metrics if name == "train/loss"]
 
     @property

@@ -8,10 +8,10 @@ from ml_collections import ConfigDict
 
 from jaxdec import errors
 from jaxdec.config import factories, used_code
+from jaxdec.config.task import VALIDATION
 from jaxdec.loop.reporting.metrics import OF_NODES
 from jaxdec.studies.outcome import Outcome
 
-VALIDATION = "validation"  # The name of the test set that `compare` tunes on.
 _PREFIX = f"eval/{VALIDATION}/"
 _GLOBAL = (*factories.ALL_REDUCING, "slowmo")  # They average over all nodes on any graph.
 

@@ -60,9 +60,11 @@ def compute(run: Run, mean: PyTree, folder: storage.Path | None) -> dict[str, fl
     batches = (source[i] for i in range(steps)) if run.data.reads_table else sources.drawn(source)
     shared = jax.device_put((mean, run.program.model.frozen, np.int32(settings.steps)))
     scores = [np.array(score(*shared, x), float) for x in itertools.islice(batches, steps)]
-    if settings.weight_nodes == "examples":
-        for _, weights in scores:
+    for _, weights in scores:
+        if settings.weight_nodes == "examples":
             weights *= np.repeat(run.program.count_examples(), settings.accumulate)
+        if settings.scored is not None:
+            weights *= np.repeat(settings.scored[list(run.data.own_nodes)], settings.accumulate)
     own = json.dumps(np.concatenate(scores, axis=1).tolist())
     losses, weights = np.concatenate(list(map(json.loads, run.processes.gather(own))), axis=1)
     found = {TRAINING_LOSS: float(weighted_mean(losses, weights))}

@@ -305,7 +305,7 @@ def _train_alone(trial: Trial) -> None:
     with engines.connected(experiment.config) as processes:
         run = trial.build(processes, experiment)
         try:
-            trial.end(run, engines.train(run, trial.folder, experiment.callbacks))
+            trial.end(run, engines.train(run, trial.folder))
         except TrainingDivergedError as error:
             trial.end(run, error)
 
@@ -395,8 +395,7 @@ def _train_at_once(devices: Sequence[_Device], batches: Sequence[_Batch], bar: P
                         first_with.setdefault(trial.rate, run)
                     code = batch.family.code_of(run.program)
                     stores[trial] = Store(device.sharing(code, run), trial.folder)
-                    starting = lifecycle.start_run(stores[trial], experiment.callbacks)
-                    if context := stack.enter_context(starting):
+                    if context := stack.enter_context(lifecycle.start_run(stores[trial])):
                         contexts[trial] = context
                         # A kill can leave runs at different steps.
                         start = int(context.state.step)

@@ -8,13 +8,13 @@ import math
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from jaxdec.config.task import VALIDATION
 from jaxdec.data.sources import EachNode
 from jaxdec.errors import ConfigError
 from jaxdec.loop import batched
 from jaxdec.models import builders
 from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.program import Program
-from jaxdec.studies.criteria import VALIDATION
 from jaxdec.studies.merging import merged
 from jaxdec.trainer import arguments
 from jaxdec.trainer.experiment import Experiment

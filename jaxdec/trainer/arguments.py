@@ -83,14 +83,7 @@ def parse(
             raise ConfigError(f"epochs={epochs!r} must be a positive number")
         if isinstance(train, EachNode):  # Counting and training should not both load the data.
             train = EachNode(functools.cache(train.load))
-    if not (scores is None or callable(scores)):
-        raise ConfigError(f"scores={_short(scores)} must be a function that takes the model")
-    listed = (callbacks,) if callable(callbacks) else tuple(callbacks or ())
-    if not all(callable(each) and not isinstance(each, type) for each in listed):
-        raise ConfigError(
-            f"callbacks={callbacks!r} must be a list of functions, or of objects such as "
-            "jaxdec.EarlyStopping()"
-        )
+    task = Task(model, loss, train, test, scores, trainable, callbacks=callbacks)
     given = _parse_topology(
         fields.get("topology", default_config().topology.name),
         allow_unstable=bool(fields.get("allow_unstable")),
@@ -108,8 +101,7 @@ def parse(
     config, own = make_config(optimizer, {"engine": script.default_engine()} | fields)
     if "clock" in fields and dict(fields["clock"]).get("enabled", True):
         config, own = make_config(optimizer, _on_clock(fields, config))
-    task = Task(model, loss, train, test, scores, trainable)
-    return Experiment(config, task, own, own_outer, epochs, listed, given.graphs, given.labels)
+    return Experiment(config, task, own, own_outer, epochs, given.graphs, given.labels)
 
 
 def _on_clock(fields: Mapping[str, Any], config: ConfigDict) -> dict[str, Any]:
@@ -246,7 +238,7 @@ def _plain(value: Any) -> Any:
         value = value.tolist()
     if isinstance(value, Mapping):
         return {name: _plain(each) for name, each in value.items()}
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple | range):
         return tuple(map(_plain, value))
     return os.fspath(value) if isinstance(value, os.PathLike) else value
 

@@ -14,7 +14,6 @@ from jaxdec.config.task import Task
 from jaxdec.data.shards import Shards
 from jaxdec.data.sources import UserData
 from jaxdec.identity.processes import built, config_for_workdir
-from jaxdec.loop.callbacks import Callback
 from jaxdec.run import loss_weights
 from jaxdec.run.build import build
 from jaxdec.run.optimizer.algorithm import Factory
@@ -36,7 +35,6 @@ class Experiment:
       optimizer: The factory of the user's optimizer, or None if the config names one.
       outer: Likewise for the outer optimizer, which follows several local steps.
       epochs: The passes over the task's data, which replace `config.steps`.
-      callbacks: Functions that are called after each evaluation.
       graphs: The topology, if it is a function of the step.
       labels: The labels of `graphs`, or of the graph in `config.topology.graph`.
       lift: Where the nodes run, if `config.lift` leaves that open and the caller has chosen.
@@ -47,7 +45,6 @@ class Experiment:
     optimizer: Factory | None = None
     outer: Factory | None = None
     epochs: float | None = None
-    callbacks: Sequence[Callback] = ()
     graphs: Callable[[int], Any] | None = None
     labels: Sequence[Hashable] | None = None
     lift: str | None = None

@@ -209,7 +209,7 @@ def fit(
             keeping_compiled(),
         ):
             run = _built(experiment, processes, folder)
-            result = engines.train(run, folder, experiment.callbacks).result()
+            result = engines.train(run, folder).result()
         del run
         release_memory()
     return result

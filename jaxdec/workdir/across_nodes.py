@@ -55,13 +55,13 @@ def read_mean(saved: StoredArray, like: Any, first_reader: int) -> jax.Array:
     nodes = like.shape[0]
     rows = 1 if saved.is_shared else saved.shape[0]
     readers = (first_reader + np.arange(rows) * nodes // rows) % nodes
-    weights = np.ones(rows) if saved.weights is None else saved.weights
+    weights = np.ones(rows) if saved.weights is None or saved.is_shared else saved.weights
     dtype = jnp.promote_types(like.dtype, jnp.float32)
 
     def shard(index: Index) -> np.ndarray:
         shares = np.zeros(like.sharding.shard_shape(like.shape), dtype)
         for i, node in enumerate(range(nodes)[index[0]]):
-            for row in np.flatnonzero(readers == node).tolist():
+            for row in np.flatnonzero((readers == node) & (weights > 0)).tolist():
                 shares[i] += float(weights[row] / rows) * saved.row(row, index[1:]).astype(dtype)
         return shares
 

@@ -148,14 +148,12 @@ class StoredState:
     @functools.cached_property
     def tree(self) -> PyTree:
         """The saved `TrainState`, as nested dicts of `StoredArray`s."""
-        tree = self._opened[0]
-        if self.weights is None:
-            return tree
-        weighted = functools.partial(
-            dataclasses.replace, weights=self.weights / self.weights.mean()
-        )
-        parts = ("params", "statistics") if self.log().get("masses") else ("params",)
-        return tree | {part: jax.tree.map(weighted, tree[part]) for part in parts if part in tree}
+        tree, masses = dict(self._opened[0]), self._masses
+        for part, weights in dict(params=self.weights, statistics=masses, opt_state=masses).items():
+            if weights is not None and part in tree:
+                weighted = functools.partial(dataclasses.replace, weights=weights / weights.mean())
+                tree[part] = jax.tree.map(weighted, tree[part])
+        return tree
 
     @functools.cached_property
     def model(self) -> dict[str, Any]:
@@ -182,16 +180,18 @@ class StoredState:
     def weights(self) -> Any:
         """How much each node counts in the mean model, or None if all count equally.
 
-        They are the run's masses, or the weights of a push-sum algorithm such as `sgp`.
+        They are the run's masses, times the weights of a push-sum algorithm such as `sgp`.
         """
-        if masses := self.log().get("masses"):
-            return np.array(masses)
         weights = push_weights(self._opened[0].get("opt_state"), self._opened[0]["params"])
         if weights is None or not self.log().get("pushes", True):
-            return None
+            return self._masses
         with self._reading():
-            rows = np.stack(list(weights.rows()))
+            rows = np.stack(list(weights.rows())) * (1 if self._masses is None else self._masses)
         return None if (rows == rows[0]).all() else rows
+
+    @functools.cached_property
+    def _masses(self) -> np.ndarray | None:
+        return np.array(masses) if (masses := self.log().get("masses")) else None
 
     def log(self) -> dict[str, Any]:
         """Returns the JSON metadata of the checkpoint.

@@ -84,12 +84,14 @@ class StoredArray:
         if self.is_shared:
             return self.row(0, index)
         rows = self.rows(index)
+        if self.weights is not None:  # A node of weight 0 may not be finite.
+            rows = itertools.compress(rows, self.weights)
         if is_overwritten(self.name):
             return functools.reduce(np.maximum, rows)
         if not jnp.issubdtype(self.dtype, jnp.inexact):
             return np.asarray(stacking.mean(np.stack(list(rows))))
         if self.weights is not None:
-            rows = map(np.multiply, self.weights, rows)
+            rows = map(np.multiply, self.weights[self.weights > 0], rows)
         total = np.array(next(rows), np.promote_types(self.dtype, np.float32))
         for row in rows:
             total += row

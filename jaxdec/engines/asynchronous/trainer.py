@@ -15,7 +15,6 @@ from jaxdec.engines.asynchronous.replica import Cut, Replica
 from jaxdec.engines.asynchronous.reporter import AsyncReporter
 from jaxdec.engines.asynchronous.worker import LAST_CUT, Cuts, Tickets
 from jaxdec.engines.mpi import trainer as mpi
-from jaxdec.loop.callbacks import Callback
 from jaxdec.loop.lifecycle import start_run
 from jaxdec.loop.run_context import RunContext
 from jaxdec.loop.store import Store
@@ -26,15 +25,15 @@ from jaxdec.topology import pairs as graph
 DEADLINE = 60.0
 
 
-def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:
+def train_run(run: Run, folder: storage.Path | None) -> Store:
     """Trains a run with MPI processes or threads unless it has finished, and returns its store."""
     if world := getattr(run.processes, "world", None):
-        return mpi.train(run, folder, callbacks, processes.train, world)
+        return mpi.train(run, folder, processes.train, world)
     store = Store(run, folder)
     has_gpus = run.program.placement.platform == "gpu"
     if has_gpus and jax.local_device_count() >= 2 * run.settings.mesh.data:
         store = HostStore(run.with_program(processes=Threads()), folder)
-    with start_run(store, callbacks) as context:
+    with start_run(store) as context:
         if context is not None:
             store.measured = train(context)
     return store

@@ -2,7 +2,7 @@
 
 import contextlib
 import dataclasses
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 import jax
@@ -17,7 +17,6 @@ from jaxdec.engines.mpi.checkpoints import NodeCheckpoints
 from jaxdec.engines.mpi.recovery import Snapshots
 from jaxdec.engines.node import host_state, take_model
 from jaxdec.errors import ConfigError, PeerTimeoutError
-from jaxdec.loop.callbacks import Callback
 from jaxdec.loop.data_order import DataOrder
 from jaxdec.loop.reporter import Reporter
 from jaxdec.loop.run_context import RunContext
@@ -26,10 +25,10 @@ from jaxdec.run.run import Run
 from jaxdec.run.run_traffic import Traffic
 
 
-def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:
+def train_run(run: Run, folder: storage.Path | None) -> Store:
     """Trains this process's node unless the run has finished, and returns its store."""
     if (world := getattr(run.processes, "world", None)) is not None:
-        return mpi.train(run, folder, callbacks, train, world)
+        return mpi.train(run, folder, train, world)
     if (nodes := run.settings.nodes) == 1:
         raise ConfigError(
             "config.engine='host' needs at least two nodes, but config.nodes=1; "

@@ -1,14 +1,13 @@
 """Trains a run whose nodes are MPI processes, and starts it again if elastic and one dies."""
 
 import gc
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 from jaxdec import storage
 from jaxdec.distributed.world import World
 from jaxdec.engines.mpi import recovery, result
 from jaxdec.engines.mpi.store import MpiStore
-from jaxdec.loop.callbacks import Callback
 from jaxdec.loop.lifecycle import console_for, start_run
 from jaxdec.loop.run_context import RunContext
 from jaxdec.loop.store import Store
@@ -18,7 +17,6 @@ from jaxdec.run.run import Run
 def train(
     run: Run,
     folder: storage.Path | None,
-    callbacks: Sequence[Callback],
     loop: Callable[[RunContext, World], dict[str, Any] | None],
     world: World,
 ) -> Store:
@@ -32,7 +30,7 @@ def train(
             gc.collect()  # The interrupted attempt's state is still on the device.
             current = recovery.for_survivors(run, snapshots)
         store = MpiStore(current, folder, world, snapshots)
-        with start_run(store, callbacks) as context:
+        with start_run(store) as context:
             if context is not None:
                 store.measured = loop(snapshots.attach(context) if snapshots else context, world)
         gc.collect()  # Frees the engine's state and buffers before the result is read.

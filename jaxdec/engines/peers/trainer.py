@@ -4,7 +4,7 @@ import contextlib
 import dataclasses
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 from ml_collections import ConfigDict
@@ -23,7 +23,6 @@ from jaxdec.errors import (
     HostsError,
     TrainingInterruptedError,
 )
-from jaxdec.loop.callbacks import Callback
 from jaxdec.loop.lifecycle import start_run
 from jaxdec.loop.run_context import RunContext
 from jaxdec.loop.store import Store
@@ -79,18 +78,18 @@ def connected(config: ConfigDict, folder: storage.Path | None) -> Iterator[Proce
             time.sleep(0.2)
 
 
-def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:
+def train_run(run: Run, folder: storage.Path | None) -> Store:
     """Trains a run as the table of engines calls it. `connected` has chosen the workdir."""
     del folder
-    return train(run, callbacks)
+    return train(run)
 
 
-def train(run: Run, callbacks: Sequence[Callback]) -> Store:
+def train(run: Run) -> Store:
     """Takes part in a run until it ends, and returns this peer's store."""
     assert isinstance(run.processes, PeerProcess)
     peer = run.processes.peer
     store = PeerStore(run, run.processes.folder, peer)
-    with start_run(store, callbacks) as context, contextlib.ExitStack() as stack:
+    with start_run(store) as context, contextlib.ExitStack() as stack:
         if context is not None and peer is not None:
             store.measured = _take_part(context, peer, stack, store)
     return store

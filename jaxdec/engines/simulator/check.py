@@ -58,6 +58,7 @@ def checked(config: ConfigDict) -> ConfigDict:
         ("lift", "simulate"),
         ("participation", 1.0),
         ("weight_nodes", "equal"),
+        ("scored_nodes", None),
         ("clock.timing_only", False),
     ):
         if config[field] != needed:

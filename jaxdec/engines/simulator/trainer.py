@@ -22,7 +22,6 @@ from jaxdec.engines.simulator.check import checked
 from jaxdec.engines.simulator.statistics import Throughput
 from jaxdec.engines.simulator.wait_free import WaitFree
 from jaxdec.errors import ConfigError, TrainingInterruptedError
-from jaxdec.loop.callbacks import Callback
 from jaxdec.loop.divergence import Failures
 from jaxdec.loop.lifecycle import start_run
 from jaxdec.loop.reporter import Reporter, due
@@ -40,7 +39,7 @@ ORIGIN = "origin"  # The folder of a workdir with the state from which the simul
 _OF_REAL_TIME = ("examples_per_second", "tokens_per_second", "mfu", "data_wait")
 
 
-def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callback]) -> Store:
+def train_run(run: Run, folder: storage.Path | None) -> Store:
     """Trains a run on the virtual clock unless it has finished, and returns its store."""
     if run.processes.count > 1:
         raise ConfigError(
@@ -55,7 +54,7 @@ def train_run(run: Run, folder: storage.Path | None, callbacks: Sequence[Callbac
         )
     if config.clock.model_bytes is None:
         config.clock.model_bytes = build.model_bytes(run.program)
-    with start_run(store, callbacks) as session:
+    with start_run(store) as session:
         if session is not None:
             session.log.note(f"time is virtual, for clock.method={config.clock.method!r}")
             is_synchronous = config.clock.method in ("allreduce", "dpsgd")

@@ -131,12 +131,16 @@ class Window:
         self._entries = []
 
 
-def failed_nodes(entry: Mapping[str, Sequence[float]]) -> list[int]:
-    """Returns the nodes whose loss or gradient norm is not finite in one step's metrics."""
+def failed_nodes(entry: Mapping[str, Sequence[float]], scored: Any = None) -> list[int]:
+    """Returns the nodes whose loss or gradient norm is not finite in one step's metrics.
+
+    `scored` says for each node whether it counts. With None, all do.
+    """
     checked = [entry.get(f"train/{what}_nodes", ()) for what in MUST_BE_FINITE]
     if math.isfinite(sum(map(sum, checked))):  # Much quicker, and the usual case.
         return []
-    return sorted({i for values in checked for i, x in enumerate(values) if not math.isfinite(x)})
+    failed = {i for values in checked for i, x in enumerate(values) if not math.isfinite(x)}
+    return sorted(i for i in failed if scored is None or scored[i])
 
 
 def not_finite(metrics: Mapping[str, Any]) -> str | None:
@@ -277,6 +281,7 @@ class RunLog:
         step: int,
         window: Sequence[Mapping[str, Any]],
         examples_per_second: float,
+        scored: Any = None,
         **speed: float,
     ) -> None:
         """Logs training metrics averaged over several steps, per node and over all nodes.
@@ -288,13 +293,14 @@ class RunLog:
           window: One dict per step. Each maps metric names, such as "train/loss_nodes", to
             per-node values.
           examples_per_second: The throughput of all nodes since the last record.
+          scored: Whether each node counts in the means over nodes. With None, all do.
           **speed: Other figures of that time, such as "data_wait".
         """
         metrics: dict[str, Any] = {}
         is_weighted = all(WEIGHTS in entry for entry in window)
         batch_weights: Any = [entry[WEIGHTS] for entry in window] if is_weighted else 1
         counts: Any = 1
-        if any(failed := list(map(failed_nodes, window))):
+        if any(failed := [failed_nodes(entry, scored) for entry in window]):
             nodes = range(len(window[0]["train/loss_nodes"]))
             counts = np.array([np.isin(nodes, each, invert=True) for each in failed])
             batch_weights = np.where(counts, batch_weights, 0)
@@ -303,7 +309,8 @@ class RunLog:
         for name in sorted(set(window[0]).intersection(window[-1]) - {WEIGHTS}):
             values = np.array([entry[name] for entry in window], float)
             weights = counts if name == "train/gradient_norm_nodes" else batch_weights
-            metrics[name.removesuffix("_nodes")] = weighted_mean(values, weights)
+            counted = weights if scored is None else np.where(scored, weights, 0)
+            metrics[name.removesuffix("_nodes")] = weighted_mean(values, counted)
             metrics[name] = weighted_mean(values, weights, axis=0)
         self.record(step, metrics | {"examples_per_second": examples_per_second} | speed)
 

@@ -9,6 +9,7 @@ from typing import Any, Literal
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 
 from jaxdec import stacking
 from jaxdec._arrays import weighted_mean
@@ -48,6 +49,8 @@ class Evaluation:
       node_metrics: What the nodes report on shared test sets: the metrics of their "own" models,
         which takes one more pass per node, those of the "mean" model, or "none".
       weights_state: Whether the nodes' weights also apply to their state, unlike push-sum's.
+      scored: Whether each node counts in the nodes' mean scores and the consensus distance. The
+        others must have the weight 0. With None, all count.
     """
 
     def __init__(
@@ -61,8 +64,10 @@ class Evaluation:
         frozen_specs: PyTree = REPLICATED,
         node_metrics: NodeMetrics = "own",
         weights_state: bool = False,
+        scored: np.ndarray | None = None,
     ):
         self._weights_state = weights_state
+        self._scored: Any = slice(None) if scored is None else scored
         self._node_metrics = node_metrics
         self._placement, self._at_step = placement, objective.at_step
         self.test_sets = batches if isinstance(batches, Mapping) else {"": batches}
@@ -116,7 +121,11 @@ class Evaluation:
             return _mean_in_shares(placement, specs, params, statistics, weights, weights_state)
 
         def distance(params: PyTree, known: PyTree) -> jax.Array:
-            return consensus_distance(params, mean(params, (), None)[0] if known is None else known)
+            center = mean(params, (), scored)[0] if known is None else known
+            if scored is None:
+                return consensus_distance(params, center)
+            counted = jax.vmap(optax.tree.where, (0, 0, None))(scored, params, center)
+            return consensus_distance(counted, center) / np.sqrt(scored.mean())
 
         self._mean = jax.jit(mean, out_shardings=placement.shared((specs, REPLICATED)))
         self._distance = jax.jit(distance, out_shardings=replicated)
@@ -253,7 +262,7 @@ class Evaluation:
         found = self._weighted_means(of_mean, rows)
         if self._node_metrics != "own":
             return self._without_own_metrics(found, self._placement.n)
-        return found | with_node_means(self._weighted_means(of_nodes, rows))
+        return found | with_node_means(self._weighted_means(of_nodes, rows), self._scored)
 
     def _without_own_metrics(self, of_mean: dict[str, np.ndarray], n: int) -> dict[str, np.ndarray]:
         """Returns all metrics of a test set on which only the mean of `n` nodes was evaluated."""
@@ -277,7 +286,7 @@ class Evaluation:
             placed = placement.put_batch(batch), placement.replicate(np.uint32(number))
             pair = self._own_scores()((params, statistics), models, frozen, *placed)
             own_tests.add(sums, jax.tree.map(placement.fetch, pair), counts)
-        return own_tests.summary(self._of_all_nodes(sums))
+        return own_tests.summary(self._of_all_nodes(sums), self._scored)
 
     def _of_all_nodes(self, sums: own_tests.Sums) -> own_tests.Sums:
         """Returns the sums of all nodes of the run, given those of the placement's nodes."""
@@ -324,10 +333,12 @@ class Evaluation:
         }
 
 
-def with_node_means(of_nodes: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
-    """Returns each metric's values for the nodes as "NAME_nodes", and their "NAME_node_mean"."""
+def with_node_means(
+    of_nodes: Mapping[str, np.ndarray], scored: Any = slice(None)
+) -> dict[str, np.ndarray]:
+    """Returns each metric's values as "NAME_nodes", and the `scored` nodes' "NAME_node_mean"."""
     with np.errstate(invalid="ignore"):  # Nodes that diverge may have opposite infinities.
-        means = {f"{name}_node_mean": np.asarray(x.mean()) for name, x in of_nodes.items()}
+        means = {f"{name}_node_mean": np.asarray(x[scored].mean()) for name, x in of_nodes.items()}
     return {f"{name}_nodes": x for name, x in of_nodes.items()} | means
 
 
@@ -341,16 +352,20 @@ def mean_of_nodes(
     params: PyTree, statistics: PyTree, weights: jax.Array | None, weights_state: bool
 ) -> PyTree:
     """Returns the weighted means of stacked parameters and statistics, and FP8's maxima."""
-    state = by_name(statistics)
-    maxima = {name: x.max(0) for name, x in state.items() if is_overwritten(name)}
+    floats = {k: x for k, x in by_name(statistics).items() if jnp.issubdtype(x.dtype, jnp.inexact)}
+    scales = {name: x for name, x in floats.items() if is_overwritten(name)}
     if weights is not None:
-        floats = {
-            k: x for k, x in state.items() if weights_state and jnp.issubdtype(x.dtype, jnp.inexact)
-        }
-        params, floats = jax.vmap(blocks.scale)(weights / weights.mean(), (params, floats))
-        statistics = replaced(statistics, floats)
+        of_state = weights if weights_state else weights > 0
+        params, scales = _scaled(weights / weights.mean(), params), _scaled(weights > 0, scales)
+        statistics = replaced(statistics, _scaled(of_state / of_state.mean(), floats))
     params, statistics = stacking.mean((params, statistics))
-    return params, replaced(statistics, maxima)
+    return params, replaced(statistics, {name: x.max(0) for name, x in scales.items()})
+
+
+@jax.vmap
+def _scaled(factor: jax.Array, tree: PyTree) -> PyTree:
+    """Multiplies each node's arrays by its factor. With 0, even infinities and NaNs give 0."""
+    return jax.tree.map(lambda x: jnp.where(factor > 0, x, 0), blocks.scale(factor, tree))
 
 
 def _mean_in_shares(placement: Placement, specs: PyTree, params: PyTree, *others: Any) -> PyTree:

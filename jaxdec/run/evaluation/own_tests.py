@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 import jax
 import numpy as np
@@ -93,20 +94,22 @@ def add(sums: Sums, pair: Sequence[dict[str, np.ndarray]], counts: np.ndarray) -
         sums[name] = sums.get(name, 0) + np.where(weight > 0, values, 0) * weight
 
 
-def summary(sums: Sums) -> dict[str, np.ndarray]:
+def summary(sums: Sums, scored: Any = slice(None)) -> dict[str, np.ndarray]:
     """Returns the mean model's pooled metrics, and the nodes' with their mean and worst tenth.
 
     The worst nodes have the highest value of a loss, or the lowest of an accuracy. For any other
-    metric, they are the nodes with the highest loss. Nodes without test data do not count.
+    metric, they are the nodes with the highest loss. Only the `scored` nodes with test data count.
     """
-    if not sums or not (is_tested := sums[WEIGHT][0] > 0).any():
+    if not sums or not sums[WEIGHT][0, scored].any():
         return {}
-    weight, found = np.where(is_tested, sums[WEIGHT][0], np.nan), {}
+    weight, found = np.where(sums[WEIGHT][0] > 0, sums[WEIGHT][0], np.nan), {}
+    is_tested = np.zeros(len(weight), bool)
+    is_tested[scored] = weight[scored] > 0
     for name in sorted(sums.keys() - {WEIGHT}):
         ranking = sums[name if name.endswith(("loss", "accuracy")) else REPORTED][0] / weight
         order = np.argsort(ranking[is_tested] * (-1 if name.endswith("accuracy") else 1))
         values = sums[name][0] / weight
-        found[name] = sums[name][1].sum() / sums[WEIGHT][1].sum()
+        found[name] = sums[name][1, scored].sum() / sums[WEIGHT][1, scored].sum()
         found[f"{name}_nodes"] = values
         found[f"{name}_node_mean"] = values[is_tested].mean()
         worst = order[-math.ceil(len(order) / 10) :]

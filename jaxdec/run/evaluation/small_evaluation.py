@@ -42,7 +42,7 @@ class SmallEvaluation(evaluate.Evaluation):
             models = jax.tree.map(_appended, (params, statistics), mean)
             scores = node_scores(*models, objective.at_step(frozen, step), batch, number)
             flat = jax.vmap(lambda own: ravel_pytree(own)[0])(params)  # One array compiles faster.
-            return scores, evaluate.consensus_distance(flat)
+            return scores, evaluate.consensus_distance(flat[self._scored])
 
         placement = self._placement
         self._program = SmallProgram(evaluate_batch, placement.platform, placement.compiler_options)
