@@ -92,7 +92,7 @@ def _panels(layout: Layout) -> Figure:
     count = len(layout.columns)
     across = 2 if count == 4 else min(count, 3)
     down = math.ceil(count / across)
-    height = 3.2 if count == 1 else 0.7 + 1.6 * down
+    height = 3.2 if count == 1 else 1 + 1.6 * down
     figure = plots.NotebookFigure(figsize=(WIDTH, height), layout="constrained")
     for i, values in enumerate(layout.values):
         axes = figure.add_subplot(down, across, i + 1, sharey=figure.axes[0] if i else None)

@@ -171,8 +171,8 @@ class Changing:
                 raise ConfigError(
                     f"{line} {worst} of {named} sums to {sums[worst]:.7g}; make every "
                     f"{' and '.join(self._sums)} sum to one, or return a NetworkX graph"
-                    + "; for push-sum, pass topology.column_stochastic(function)"
-                    * (line == "row")
+                    + "; for push-sum, return W / W.sum(0) in topology.column_stochastic(function)"
+                    * ("row" in self._sums)
                 )
         if not self._symmetric:
             return matrix

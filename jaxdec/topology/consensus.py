@@ -57,5 +57,6 @@ def check_columns(algorithm: str, topology: Topology) -> None:
         raise ValueError(
             f"{topology.name} is not doubly stochastic (a column sum is off by "
             f"{column_error(topology):.2g}), so {algorithm} would not preserve the mean model; "
-            "make every column sum to one, as the Metropolis weights of from_networkx do"
+            "use the Metropolis weights of from_networkx, or keep one-way links with push-sum, by "
+            "passing topology.column_stochastic(W / W.sum(0))"
         )

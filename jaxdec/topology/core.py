@@ -422,7 +422,8 @@ def rounds_from_matrices(matrices: Sequence[np.ndarray]) -> tuple[Round, ...]:
         if off > GIVEN_TOLERANCE and off > _rounding(matrix):
             raise ValueError(
                 f"matrix {phase} is not stochastic: row {row} sums to {sums[row]}, not 1; "
-                "make rows and columns sum to one, as the Metropolis weights of from_networkx do"
+                "make rows and columns sum to one, as the Metropolis weights of from_networkx do, "
+                "or for push-sum pass topology.column_stochastic(W / W.sum(0))"
             )
         rounds.append(exchanges_of(_repaired(matrix)))
     return tuple(rounds)

@@ -15,6 +15,8 @@ from jaxdec.errors import ConfigError
 from jaxdec.studies import conditions, tuning, workdirs
 from jaxdec.studies.outcome import RATE, SPLIT
 from jaxdec.tools import sweep as sweeps
+from jaxdec.trainer import arguments
+from tests import ROOT
 from tests.support import runs
 from tests.support.outcomes import run
 
@@ -266,3 +268,81 @@ def test_add_sets_a_configs_own_field_named_tune():
     write("add(tune=np.int64(3), **{'model.hidden': (np.int32(8),)})", own="tune=1")
     [(overrides, config)] = sweeps.read("mine.py")
     assert (config.tune, json.dumps(overrides["model.hidden"])) == (3, "[8]")
+
+
+TASK = """
+import numpy as np
+
+import jaxdec
+
+
+def get_config():
+    config = jaxdec.default_config()
+    config.update(nodes=2, steps=1, batch_size=4, algorithm={"name": "dsgd"})
+    return config
+
+
+def log(progress):
+    progress.log({"eval/size": abs(float(progress.model))})
+
+
+def task(config):
+    x, loss = np.ones(4, "f"), lambda w, x: ((w - x) ** 2).mean() / 2
+    return jaxdec.Task(np.zeros((), "f"), loss, x, test=x, validation=x / 2, callbacks=log)
+
+
+def sweep(add):
+    for rate in (0.25, 0.5, 1.0):
+        add(label="loss", **{"algorithm.learning_rate": rate})
+        add(label="size", tune_on="min:eval/size", **{"algorithm.learning_rate": rate})
+"""
+
+
+@pytest.mark.slow
+def test_a_tasks_validation_data_and_callbacks_choose_instead_of_its_test_data(tmp_path):
+    (tmp_path / "mine.py").write_text(TASK)
+    done = runs.call("sweep", f"--config={tmp_path}/mine.py", f"--workdir={tmp_path}/w")
+    assert done.returncode == 0, done.stderr
+    table = jaxdec.Comparison(workdirs.read([tmp_path / "w"])).table
+    assert [(x["learning_rate"], x["eval/loss"]) for x in table] == [(0.5, 0.125), (0.25, 0.28125)]
+
+
+def test_a_split_holds_out_the_end_of_each_nodes_own_data():
+    def build(load):
+        fields = dict(train=jaxdec.each_node(load), test=np.ones(4, "f"), nodes=3, batch_size=3)
+        fields |= dict(data={"validation_split": 0.25}, lift="simulate", topology="ring")
+        return arguments.parse(np.ones((), "f"), lambda w, x: (w * x).mean(), **fields).build()
+
+    built = build(lambda node: np.arange((4, 8, 2)[node], dtype="f"))
+    scores = built.evaluator.create()(*built.program.initial_model())
+    np.testing.assert_array_equal(scores["eval/loss_nodes"], [3, 6.5, np.nan])
+    assert built.program.count_examples() == [3, 6, 2]
+    with pytest.raises(ConfigError, match="cannot divide train, which is an iterator"):
+        build(lambda node: itertools.repeat(np.ones(1, "f")))
+
+
+def test_the_remedy_for_a_row_stochastic_graph_works():
+    def build(topology):
+        fields = dict(
+            train=np.ones(4, "f"), optimizer=optax.sgd(0.1), batch_size=4, lift="simulate"
+        )
+        loss = lambda w, x: (w * x).mean()  # noqa: E731
+        return arguments.parse(np.ones((), "f"), loss, topology=topology, **fields).build()
+
+    links = np.eye(4) + np.roll(np.eye(4), 1, 0) + np.eye(4, k=-2)
+    W = links / links.sum(1, keepdims=True)
+    with pytest.raises(ConfigError, match=r"topology\.column_stochastic\(W / W\.sum\(0\)\)"):
+        build(W)
+    assert build(jaxdec.topology.column_stochastic(W / W.sum(0))).settings.chooses_push_sum
+
+
+@pytest.mark.slow
+def test_the_worked_study_runs(tmp_path):
+    config = ROOT / "experiments" / "byzantine" / "config.py"
+    flags = "--config.steps=40", "--config.algorithm.name=median"
+    done = runs.call("train", f"--config={config}", f"--workdir={tmp_path}", *flags)
+    assert done.returncode == 0, done.stderr
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    honest = np.delete(summary["eval/accuracy_nodes"], [0, 10])
+    assert summary["eval/accuracy_node_mean"] == pytest.approx(honest.mean())
+    assert honest.mean() > 0.5
