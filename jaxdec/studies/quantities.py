@@ -54,7 +54,7 @@ def scores(rows: Rows, metric: str, title: str, sign: int | None) -> tuple[Quant
     is_share = not any(x > 1 for own in finals.values() for x in own)
     scale = 100 if is_share and criteria.measure(metric).endswith("accuracy") else 1
     texts = tables.estimates({name: np.multiply(x, scale) for name, x in finals.items()})
-    layout, paired, best = Layout(rows), {}, []
+    layout, paired, best = Layout(rows), dict[str, list[float]](), []
     for column in layout.columns:
         names = [name for each in column.values() for name in each]
         for first in column.get(layout.methods[0], ()):

@@ -79,8 +79,8 @@ def sweep_entries(
     entries = []
     for line, config, given, (_, own) in zip(lines, configs, options, every, strict=True):
         settings = {x: config.get(x, own.get(x)) for x in (*fields, SPLIT)}
-        entry = given if "label" in given else {"label": next(defaults)} | given
-        entry = entry | {"seed": config["seed"]}
+        label = given["label"] if "label" in given else next(defaults)
+        entry = given | {"label": label, "seed": config["seed"]}
         entry["settings"] = {name: x for name, x in settings.items() if x is not None}
         entries.append(
             entry | ({"folder": line["workdir"]} if "workdir" in line else {"row": line})

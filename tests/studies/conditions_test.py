@@ -323,11 +323,8 @@ def test_a_split_holds_out_the_end_of_each_nodes_own_data():
 
 def test_the_remedy_for_a_row_stochastic_graph_works():
     def build(topology):
-        fields = dict(
-            train=np.ones(4, "f"), optimizer=optax.sgd(0.1), batch_size=4, lift="simulate"
-        )
-        loss = lambda w, x: (w * x).mean()  # noqa: E731
-        return arguments.parse(np.ones((), "f"), loss, topology=topology, **fields).build()
+        fields = dict(train=np.ones(4, "f"), optimizer=optax.sgd(0.1), topology=topology)
+        return arguments.parse(np.ones((), "f"), lambda w, x: w, batch_size=4, **fields).build()
 
     links = np.eye(4) + np.roll(np.eye(4), 1, 0) + np.eye(4, k=-2)
     W = links / links.sum(1, keepdims=True)
@@ -340,6 +337,7 @@ def test_the_remedy_for_a_row_stochastic_graph_works():
 def test_the_worked_study_runs(tmp_path):
     config = ROOT / "experiments" / "byzantine" / "config.py"
     flags = "--config.steps=40", "--config.algorithm.name=median"
+    flags += ("--config.algorithm.learning_rate=0.1",)
     done = runs.call("train", f"--config={config}", f"--workdir={tmp_path}", *flags)
     assert done.returncode == 0, done.stderr
     summary = json.loads((tmp_path / "summary.json").read_text())

@@ -117,7 +117,7 @@ class Evaluation:
         self._for_each_node = placement.jit(for_each_node)
         self._mean_statistics = placement.jit(stacking.mean)
 
-        def mean(params: PyTree, statistics: PyTree, weights: jax.Array | None) -> PyTree:
+        def mean(params: PyTree, statistics: PyTree, weights: Any) -> PyTree:
             return _mean_in_shares(placement, specs, params, statistics, weights, weights_state)
 
         def distance(params: PyTree, known: PyTree) -> jax.Array:
