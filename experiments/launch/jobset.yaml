@@ -49,6 +49,14 @@ spec:
                       valueFrom:
                         fieldRef:
                           fieldPath: metadata.labels['batch.kubernetes.io/controller-uid']
+                    - name: JAXDEC_JOB_ID # after a restart, the job reuses the runs that it finished
+                      valueFrom:
+                        fieldRef:
+                          fieldPath: metadata.labels['jobset.sigs.k8s.io/jobset-uid']
+                    - name: JAXDEC_RESTART_COUNT
+                      valueFrom:
+                        fieldRef:
+                          fieldPath: metadata.labels['jobset.sigs.k8s.io/restart-attempt']
                     - name: JAXDEC_NOTICE_SECONDS # the grace period; a slower save warns
                       value: '120'
                     - name: JAXDEC_DIVERGED_EXIT_CODE # in place of 1, which a lost pod causes too

@@ -150,10 +150,11 @@ def _family(
         def compare_modules() -> None:
             if request.config.check_workdir:
                 request.changed = request.code.record(request.config, own)
+                made.is_ongoing |= bool(request.changed)  # The sweep reports it as unfinished.
 
         experiment = functools.partial(Experiment, request.config, lift=lift)
         rate = request.config.algorithm.learning_rate
-        return trials.Trial(
+        made = trials.Trial(
             experiment,
             own,
             rate,
@@ -161,6 +162,7 @@ def _family(
             is_ongoing=request.is_ongoing,
             when_built=compare_modules,
         )
+        return made
 
     with naming(), silenced():
         workdir = folder / first.row["workdir"]

@@ -2,10 +2,12 @@
 
 import runpy
 import shutil
+from unittest import mock
 
 import numpy as np
 import pytest
 
+from jaxdec.data import EvenlySpaced, sources
 from jaxdec.trainer.trainer import train_and_evaluate
 from jaxdec.workdir import array_names, stored
 from tests import ROOT
@@ -25,7 +27,11 @@ def folder(tmp_path):
 
 def _assert_resumed(folder, log):
     assert "from the checkpoint of step 13; diloco now rounds updates" in " ".join(log.split())
-    assert runs.summary(folder)["eval/loss"] == pytest.approx(FINAL_LOSS, abs=2e-3)
+    config = runpy.run_path(OLD / "mine.py")["get_config"]()
+    config.mode = "evaluate"
+    with mock.patch.object(sources, "sample", EvenlySpaced):  # The test examples of FINAL_LOSS.
+        scores = train_and_evaluate(config, folder)
+    assert scores["eval/loss"] == pytest.approx(FINAL_LOSS, abs=2e-3)
     saved = stored.latest(folder)
     arrays = array_names.named_leaves(saved.tree)
     shared = [x for name, x in arrays.items() if ".anchor." in name or ".trace." in name]

@@ -3,6 +3,7 @@
 import json
 import pathlib
 import shutil
+import sys
 
 import jax
 import numpy as np
@@ -34,12 +35,13 @@ def _contents(folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RECORDED)
-def test_a_sample_loads_reports_and_exports(name, tmp_path, monkeypatch):
+def test_a_sample_loads_reports_and_exports(name, tmp_path, monkeypatch, request):
     sample = pathlib.Path(*pathlib.Path(name).parts[:2])
     shutil.copytree(TESTS / sample, tmp_path / sample)
     runs.point_at_pretrained(folder := tmp_path / name)
     monkeypatch.chdir(tmp_path / sample)
     monkeypatch.setenv("TFDS_DATA_DIR", "data")
+    request.addfinalizer(lambda: sys.modules.pop("objective", None))  # sweep_0_11 imports it.
     before = _contents(folder)
 
     arrays = jaxdec.load_arrays(folder)

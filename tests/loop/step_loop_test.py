@@ -97,13 +97,13 @@ def test_one_program_evaluates_as_several_do(options):
 
 
 @pytest.mark.slow
-def test_a_collective_in_the_loss_does_not_count_the_mean_model():
+def test_a_collective_in_the_loss_sees_no_other_model_in_an_evaluation():
     def counting(w, x):
         return ((x @ w) ** 2).mean(), {"count": jax.lax.psum(1.0, "node")}
 
     fields = dict(train=X, test=X, nodes=4, batch_size=8, steps=1, lift="simulate", verbose=False)
     summary = jaxdec.fit(np.ones(3, "f"), counting, **fields).summary
-    assert (summary["eval/count"], summary["eval/count_nodes"]) == (1, [4] * 4)
+    assert (summary["eval/count"], summary["eval/count_nodes"]) == (1, [1] * 4)
 
 
 @pytest.mark.slow

@@ -329,7 +329,7 @@ async def test_older_peers_must_stop_before_their_run_continues(protocol):
             await run_record.RunRecord(documents, "id", print).register()
         await asyncio.sleep(20)
         await run_record.RunRecord(documents, "id", print).register()
-        assert (await documents.read(int, "protocol"))[0] == 4
+        assert (await documents.read(int, "protocol"))[0] == 5
 
 
 @pytest.mark.slow

@@ -102,7 +102,7 @@ def test_a_drawn_layout_scores_as_a_plain_loop(lift, draw, monkeypatch):
         eval_batch=st.sampled_from([None, 20]),
     )
     def check(name, nodes, devices, accumulate, eval_batch):
-        mesh = {"node": 4} if nodes == 16 and lift == "mesh" else {"data": devices}
+        mesh = {} if nodes == 16 else {"data": devices}  # Sixteen nodes share the devices.
         layout = dict(nodes=nodes, lift=lift, mesh=mesh, accumulate=accumulate)
         found = evaluate(COUPLED[name], DATA, batch_size=32, eval_batch=eval_batch, **layout)
         expected = plain_loop(COUPLED[name], DATA, eval_batch or 32)

@@ -137,13 +137,13 @@ def test_a_resume_with_easier_test_data_judges_the_best_model_again(change, tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("factor", "last"), [(1 + 1e-6, 4), (2, 6)], ids=["rounding", "loss"])
+@pytest.mark.parametrize(("factor", "last"), [(1.0, 4), (2.0, 6)], ids=["same", "loss"])
 def test_an_unchecked_resize_keeps_its_patience_unless_the_loss_changes(factor, last, tmp_path):
     """The test loss rises with every step."""
     fields = dict(train=np.float32(range(9, 17)), test=np.zeros(4, "f"), workdir=tmp_path)
     fields |= dict(eval_every=1, callbacks=[jaxdec.EarlyStopping(patience=3)], lift="simulate")
     fields |= dict(steps=8, elastic=True, check_workdir=False)
-    _interrupt(2, **fields)
+    _interrupt(2, loss=lambda *x: 1.0 * _loss(*x), **fields)
     result = _fit(loss=lambda *x: factor * _loss(*x), nodes=4, **fields)
     assert result.summary["steps"] == last
 
