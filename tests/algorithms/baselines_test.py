@@ -88,7 +88,7 @@ def test_push_sum_conserves_mass_and_finds_the_plain_mean(steps):
         ("momentum_tracking", DIRECTED, "use the algorithm sgp"),
         ("dsgd_ac", topology.lazy(DIRECTED), "use the algorithm sgp"),
         ("sgp", topology.column_stochastic([[1, 0.5], [0, 0.5]]), "not connected"),
-        ("sgp", topology.from_matrices([[0.9, 0.1], [0.5, 0.5]]), "every column sum to one"),
+        ("sgp", topology.from_matrices([[0.9, 0.1], [0.5, 0.5]]), "Metropolis weights"),
     ],
 )
 def test_unsuitable_graphs_are_rejected(name, graph, message):

@@ -200,7 +200,7 @@ def test_a_function_may_return_column_stochastic_topologies():
         (dict(engine="host"), "push-sum, which needs .*engine='spmd'"),
         (dict(optimizer=optax.contrib.schedule_free_sgd(RATE)), "second copy of them"),
         (dict(topology=topology.column_stochastic(np.eye(4)[:, [0, 0, 0, 1]])), "node 2 keeps and"),
-        (dict(topology=DIRECTED.matrix), r"pass topology.column_stochastic\(function\)"),
+        (dict(topology=DIRECTED.matrix), r"in topology.column_stochastic\(function\)"),
     ],
 )
 def test_what_push_sum_cannot_do_is_refused(fields, message):
