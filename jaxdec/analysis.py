@@ -1,7 +1,8 @@
 """Measures how fast a topology reaches consensus, and whether an algorithm is stable on it."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import Any
 
 import numpy as np
 
@@ -21,6 +22,8 @@ __all__ = [
     "spectral_gap",
     "spectral_radius",
 ]
+
+_COUPLED_OUTER = ("noloco", "gasloc")  # The outer optimizers whose momentum depends on gossip.
 
 
 def consensus_factor(topology: Topology) -> float:
@@ -198,6 +201,15 @@ def check(
       ...     print(error)
       decentlam with momentum=0.9 is unstable on one_peer_exponential(8): ...
     """
+    if problem := instability(algorithm, topology, momentum, mu, nesterov):
+        momentum = _default_momentum(algorithm) if momentum is None else momentum
+        raise ValueError(f"{problem}; {_remedy(algorithm, topology, momentum, mu, nesterov)}")
+
+
+def instability(
+    algorithm: str, topology: Topology, momentum: float | None, mu: float | None, nesterov: bool
+) -> str | None:
+    """Like `check`, but returns the message for an unstable algorithm, without its slow remedy."""
     row = algorithms.TABLE[algorithm]
     if row.needs_tree and not trees.is_tree(topology):
         raise ValueError(f"{algorithm} needs a tree, but got {topology.name}; use binary_tree")
@@ -205,9 +217,9 @@ def check(
     may_push = row.push_sum or algorithm not in algorithms.table.BUILTIN
     if may_push and topology.column_stochastic and not row.needs_static_symmetric:
         check_connected(topology)
-        return
+        return None
     if row.zero_gradient is None or topology.n == 1:
-        return
+        return None
     _check_mixing(algorithm, topology)
     if row.needs_static_symmetric:
         _check_static_symmetric(algorithm, topology)
@@ -220,16 +232,16 @@ def check(
         iteration.is_faster(topology),
     )
     if iterates and iteration.surely_decays(topology, map_):
-        return
+        return None
     radius = spectral_radius(algorithm, topology, momentum, mu=mu, nesterov=nesterov)
     if iterates and radius < 1 - TOLERANCE:  # The iterative estimate may be too low.
         radius = iteration.exact_radius(map_, spectrum.disagreement(topology))
-    if radius >= 1 - TOLERANCE:
-        raise ValueError(
-            f"{algorithm} with momentum={momentum:g} is unstable on {topology.name}: the spectral "
-            f"radius is {radius:.4f}, and must be below 1; "
-            + _remedy(algorithm, topology, momentum, mu, nesterov)
-        )
+    if radius < 1 - TOLERANCE:
+        return None
+    return (
+        f"{algorithm} with momentum={momentum:g} is unstable on {topology.name}: the spectral "
+        f"radius is {radius:.4f}, and must be below 1"
+    )
 
 
 def check_outer(
@@ -258,13 +270,9 @@ def check_outer(
         check(name, topology, momentum)
         return
     _check_mixing(name, topology)
-    if name not in ("noloco", "gasloc") or topology.n == 1:
-        return  # The momentum of the others does not depend on gossip, so it just decays.
-    defaults = inspect.signature(algorithms.outer.NAMES[name]).parameters
-    rate = defaults["learning_rate"].default if learning_rate is None else learning_rate
-    momentum = defaults["momentum"].default if momentum is None else momentum
-    # At zero gradient, GASLoC is DecentLaM.
-    step = linear.noloco(rate) if name == "noloco" else linear.decentlam
+    if name not in _COUPLED_OUTER or topology.n == 1:
+        return
+    step, momentum = _outer_step(name, learning_rate, momentum)
     radius = stability.radii(step, topology, None)
     if (growth := radius(momentum)) >= 1 - TOLERANCE:
         largest = int(100 * stability.largest_stable(radius)) / 100
@@ -273,6 +281,30 @@ def check_outer(
             f"{name} with momentum={momentum:g} is unstable on {topology.name}: the spectral "
             f"radius is {growth:.4f}, and must be below 1; use {lower}the outer optimizer nesterov"
         )
+
+
+def _outer_step(name: str, rate: float | None, momentum: float | None) -> tuple[Step, float]:
+    """Returns the transition of an outer optimizer in `_COUPLED_OUTER`, and its momentum."""
+    defaults = inspect.signature(algorithms.outer.NAMES[name]).parameters
+    rate = defaults["learning_rate"].default if rate is None else rate
+    momentum = defaults["momentum"].default if momentum is None else momentum
+    # At zero gradient, GASLoC is DecentLaM.
+    return linear.noloco(rate) if name == "noloco" else linear.decentlam, momentum
+
+
+def transition(name: str, fields: Mapping[str, Any]) -> iteration.Step | None:
+    """Returns the map from a mixing matrix to a method's transition matrix, if it has one.
+
+    `fields` are those of `config.algorithm` or `config.outer`.
+    """
+    momentum = fields["momentum"]
+    if name in _COUPLED_OUTER:
+        return stability.bind_momentum(*_outer_step(name, fields["learning_rate"], momentum), None)
+    if name not in algorithms.TABLE or algorithms.TABLE[name].zero_gradient is None:
+        return None
+    momentum = _default_momentum(name) if momentum is None else momentum
+    step = _step(name, bool(fields.get("nesterov")))
+    return stability.bind_momentum(step, momentum, fields.get("mu"))
 
 
 def _check_mixing(algorithm: str, topology: Topology) -> None:

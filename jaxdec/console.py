@@ -5,8 +5,9 @@ import contextvars
 import datetime
 import html
 import io
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Self
 
 from rich import progress
@@ -14,6 +15,7 @@ from rich.console import Console
 
 _IS_SILENCED = contextvars.ContextVar("is_silenced", default=False)
 NOTEBOOK_SECONDS = 0.25  # The shortest time between two updates in a notebook.
+SLOW_SECONDS = 5.0
 
 
 @contextlib.contextmanager
@@ -36,6 +38,17 @@ def screen(*, quiet: bool = False) -> Console:
     if _IS_SILENCED.get():  # Not `quiet`, which also tells a process to write no files.
         return _Silent(file=io.StringIO(), quiet=quiet, markup=False, force_jupyter=False)
     return Console(quiet=quiet, markup=False, emoji=False, highlight=False)
+
+
+@contextlib.contextmanager
+def if_slow(say: Callable[[str], None], line: str) -> Iterator[None]:
+    """Calls `say(line)` from another thread, once the `with` block has taken `SLOW_SECONDS`."""
+    timer = threading.Timer(SLOW_SECONDS, say, [line])
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 class ProgressBar:

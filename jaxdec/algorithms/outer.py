@@ -382,4 +382,5 @@ TABLE = {
     "noloco": Row(noloco, None),
     "sparseloco": Row(sparseloco, None, compresses=True, averaged_state=("unsent",)),
 }
+NEED_COMPLETE = ("diloco", "fedavg", "sparseloco")  # These run only on the complete graph.
 NAMES = {name: row.factory for name, row in TABLE.items()}

@@ -1,4 +1,4 @@
-"""Turns `local_steps="auto"` into numbers. Only those are saved in a workdir or on a hub."""
+"""Settles `local_steps="auto"` and an unnamed graph. A workdir or a hub saves only the choices."""
 
 import copy
 from collections.abc import Mapping
@@ -8,6 +8,7 @@ from etils import epy
 from ml_collections import ConfigDict
 
 from jaxdec.algorithms import outer_rates
+from jaxdec.config import factories
 from jaxdec.config.defaults import AUTO, Automatic
 from jaxdec.errors import ConfigError
 
@@ -28,7 +29,7 @@ def is_open(config: ConfigDict) -> bool:
 
 
 def settled(config: ConfigDict) -> ConfigDict:
-    """Returns a config in which "auto" has the numbers for a run without a link to measure.
+    """Returns a config that names its graph, and has numbers for "auto" that need no measuring.
 
     Raises:
       ConfigError: The limit on the hub's traffic is invalid.
@@ -40,6 +41,7 @@ def settled(config: ConfigDict) -> ConfigDict:
       >>> settled(config).local_steps, settled(config).outer.learning_rate
       (10, 1.0)
     """
+    config = factories.with_graph(config)
     limit = config.outer.get("hub_gb_per_hour")
     if isinstance(limit, RecipeLimit) and not is_open(config):
         config = copy.deepcopy(config)

@@ -5,6 +5,8 @@ gradient computation, and XLA's compiler options.
 """
 
 import math
+from collections.abc import Callable
+from typing import Any
 
 from jaxdec._typing import PyTree
 from jaxdec.config.factories import (
@@ -16,7 +18,7 @@ from jaxdec.config.settings import Settings
 from jaxdec.gossip import Gossip
 from jaxdec.topology import Topology
 from jaxdec.topology.core import most_exchanges
-from jaxdec.xla import compiler, streams
+from jaxdec.xla import compiler, early_send, streams
 
 
 def make_gossip(
@@ -52,6 +54,8 @@ def make_gossip(
         if settings.accumulate > MAX_UNROLLED_MICROBATCHES:
             per_microbatch = compiler.parts(platform, exchanges, shard_size / settings.accumulate)
             parts = min(per_microbatch, 1 + math.ceil(parts / settings.accumulate))
+    if settings.has_references and sends_in_backward_pass(settings, platform):
+        parts = compiler.MOST_PARTS if size >= compiler.SMALLEST else 1
     buckets = compiler.buckets(platform, exchanges) if is_mesh else 0
     if is_mesh and platform == "gpu" and _is_sent_at_once(settings, size):
         buckets = 1
@@ -111,13 +115,43 @@ def overlaps_gradient(settings: Settings, platform: str) -> bool:
     )
 
 
+def sends_in_backward_pass(settings: Settings, platform: str) -> bool:
+    """Returns whether gossip that needs the gradient may start before all of it is computed."""
+    return _can_send_early(settings, platform) and settings.algorithm.waits_for_gradient
+
+
+def with_early_sends(
+    step: Callable[..., Any], settings: Settings, platform: str, gossip: Gossip
+) -> Callable[..., Any]:
+    """Returns a node's step in which XLA starts each transfer as soon as it can."""
+    encodes = gossip.is_quantized and _can_send_early(settings, platform)
+    if not (encodes or sends_in_backward_pass(settings, platform)):
+        return step
+    groups = _chosen_streams(settings, platform).groups
+    return early_send.send_early(step, gossip.axis_name, encodes=encodes, groups=groups)
+
+
+def _can_send_early(settings: Settings, platform: str) -> bool:
+    return (
+        platform == "gpu"
+        and settings.lift == "mesh"
+        and settings.algorithm.gossips
+        and settings.sync is None
+        and "overlap" not in settings.disable_passes
+    )
+
+
 def streams_of(settings: Settings, platform: str) -> streams.Streams:
     """Returns the CUDA streams of a run's transfers."""
+    chosen = _chosen_streams(settings, platform)
+    # One group would wait for the last gradient.
+    return chosen._replace(groups=False) if settings.algorithm.sends_after_gradient else chosen
+
+
+def _chosen_streams(settings: Settings, platform: str) -> streams.Streams:
     devices = settings.mesh.devices if settings.lift == "mesh" else 1
     exchanges = max_exchanges(settings)
-    chosen = streams.choose(platform, settings.nodes, devices, settings.disable_passes, exchanges)
-    # A group would wait for the last gradient.
-    return chosen._replace(groups=False) if settings.algorithm.sends_after_gradient else chosen
+    return streams.choose(platform, settings.nodes, devices, settings.disable_passes, exchanges)
 
 
 def compiler_options(settings: Settings, platform: str = "") -> compiler.Options:

@@ -6,6 +6,7 @@ from ml_collections import ConfigDict, FieldReference
 from ml_collections.config_dict import placeholder
 
 MAX_EVAL_BATCH = 1000
+USUAL_GRAPH = "one_peer_exponential"
 
 
 class Automatic(int):
@@ -197,8 +198,9 @@ FIELDS: dict[str, tuple[object, str]] = {
         "and None selects the topology's default.",
     ),
     "topology.name": (
-        "one_peer_exponential",
-        "Name of the graph, such as 'ring'. An unknown name lists the choices.",
+        str,
+        "Name of the graph, such as 'ring'. An unknown name lists the choices. None selects "
+        "one_peer_exponential, unless the method needs another.",
     ),
     "topology.lazy": (False, "Use the mixing matrix (I + W)/2 instead of W."),
     "topology.drop_probability": (float, "Probability that a link fails in a round."),

@@ -6,6 +6,7 @@ Invalid fields raise a `ConfigError` that gives the field, its value and a remed
 import dataclasses
 import functools
 import inspect
+import itertools
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -21,6 +22,8 @@ from jaxdec import algorithms, data, errors, limits, models
 from jaxdec import topology as topologies
 from jaxdec._arrays import tree_bytes
 from jaxdec.config import random_graphs, stable_graphs, task
+from jaxdec.config.completion import changed
+from jaxdec.config.defaults import USUAL_GRAPH
 from jaxdec.data import synthetic
 from jaxdec.data.chats import conversations, packing
 from jaxdec.data.parallel_text.translation import PairsDataset
@@ -80,11 +83,41 @@ def clock_method(config: ConfigDict) -> str:
     return "allreduce" if config.algorithm.name in ALL_REDUCING else "dpsgd"
 
 
+def with_graph(config: ConfigDict) -> ConfigDict:
+    """Returns a config that names its graph. If it names none, it gets one that suits its method.
+
+    Options of the usual graph select that graph, and an elastic run chooses anew for each size.
+    """
+    if config.topology.name is not None:
+        return config
+    usual = changed(config, topology={"name": USUAL_GRAPH})
+    if config.topology.symmetric is not None or config.nodes == 1:
+        return usual
+    if config.local_steps is not None and config.outer.name in algorithms.outer.NEED_COMPLETE:
+        return changed(config, topology={"name": "complete"})
+    if config.elastic or not _obstacle(usual):
+        return usual
+    others = (changed(config, topology=fields) for fields in stable_graphs.for_unnamed(config))
+    return next(itertools.filterfalse(_obstacle, others), usual)
+
+
+def _obstacle(config: ConfigDict) -> str | None:
+    """Explains why a config cannot run on its graph, even if no link fails."""
+    failures = dict.fromkeys(("drop_probability", "seed", "period"))
+    return stable_graphs.obstacle(config, topology_fields(config) | failures)
+
+
+def graph_name(config: ConfigDict) -> str:
+    """Returns the name of the graph that a run of the config uses."""
+    return stable_graphs.for_elastic_run(config, topology_fields(config))[0]["name"]
+
+
 def make_topology(config: ConfigDict, graph: Topology | None = None) -> Topology:
     """Returns the config's topology, or `graph`, including any periodic global averages.
 
     With `topology.redraw="step"`, the config's topology is only a sample. See `make_redrawn`.
     """
+    config = with_graph(config)
     name, is_given = config.topology.name, graph is not None
     if graph is None and name in (CUSTOM, FUNCTION):
         graph = _saved_topology(config) if name == CUSTOM else functions.stand_in(config.nodes)
@@ -125,7 +158,7 @@ def make_redrawn(config: ConfigDict) -> Redrawn:
 
 def topology_fields(config: ConfigDict, graph: Topology | None = None) -> dict[str, Any]:
     """Returns the arguments of `by_name`, with the seed, pairs and averages that the run needs."""
-    fields = config.topology.to_dict()
+    fields = (config := with_graph(config)).topology.to_dict()
     if not topologies.takes(fields["name"], "redraw"):
         fields.pop("redraw", None)
     fields |= task.own_arguments(config, "topology")

@@ -53,6 +53,5 @@ def check_links(graph: Topology) -> None:
     if graph.dead_links:
         raise errors.ConfigError(
             f"{graph.dead_links} of the links of {graph.name} never work, because the failures "
-            "repeat; set topology.drop_probability with topology.redraw='step', raise the period, "
-            "or set config.allow_unstable=True to keep them"
+            "repeat; set topology.drop_probability with topology.redraw='step', or raise the period"
         )

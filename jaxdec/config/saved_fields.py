@@ -6,7 +6,7 @@ from typing import Any
 
 from flax.traverse_util import flatten_dict
 
-from jaxdec.config.defaults import default_config
+from jaxdec.config.defaults import USUAL_GRAPH, default_config
 
 RECORD = "jaxdec"  # The key of the metadata in config.json.
 
@@ -19,4 +19,4 @@ def dotted(nested: dict[str, Any]) -> dict[str, Any]:
 @functools.cache
 def default_fields() -> dict[str, Any]:
     """Returns the default of each of jaxdec's fields, as JSON and by its dotted name."""
-    return dotted(json.loads(default_config().to_json()))
+    return dotted(json.loads(default_config().to_json())) | {"topology.name": USUAL_GRAPH}

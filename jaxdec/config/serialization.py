@@ -24,7 +24,7 @@ from ml_collections import ConfigDict
 
 import jaxdec
 from jaxdec import storage
-from jaxdec.config import task
+from jaxdec.config import factories, task
 from jaxdec.config.defaults import default_config
 from jaxdec.config.saved_fields import RECORD, default_fields, dotted
 from jaxdec.data import NAMES, prepared, record_files
@@ -153,7 +153,7 @@ def fields_of(config: ConfigDict) -> Fields:
 
 def identity(config: ConfigDict) -> Fields:
     """Returns the config fields that identify a run, in a form that an upgrade does not change."""
-    fields = dotted(json.loads(config.to_json())) | _UNSET
+    fields = dotted(json.loads(factories.with_graph(config).to_json())) | _UNSET
     own = {name: fields.pop(f"task.{name}") for name in ("file", "source")}
     fields["task.file"] = task.label(own)
     return unflatten_dict(migration.without_later_fields(fields, config), sep=".")

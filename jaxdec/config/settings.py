@@ -371,6 +371,7 @@ def resolve(
       ConfigError: The topology or the mesh sizes are invalid.
     """
     config = completed(config)
+    config = factories.with_graph(config)
     if callable(topology):
         return _with_function(resolve(config, None, loss_weights), topology)
     is_redrawn = topology is None and random_graphs.redraw(config) == "step"
@@ -429,8 +430,7 @@ def _gossip_momentum(config: ConfigDict, topology: Topology) -> float | None:
     """
     if not (beta := config.gossip_momentum):
         return None
-    may_drop = config.elastic and not config.allow_unstable
-    return 0.0 if may_drop and momentum.harms(topology, beta) else beta
+    return 0.0 if config.elastic and momentum.harms(topology, beta) else beta
 
 
 def _with_order(settings: Settings) -> Settings:

@@ -8,6 +8,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import topology
 from jaxdec.algorithms import outer, table
+from jaxdec.config.defaults import USUAL_GRAPH
 from jaxdec.errors import ConfigError
 
 
@@ -67,4 +68,6 @@ def takes(group: str, name: object, option: str) -> bool:
 
 def lapses(group: str, option: str, before: object, now: object) -> bool:
     """Returns whether the method named `before` takes an option, but that named `now` does not."""
+    if group == "topology":
+        before, now = before or USUAL_GRAPH, now or USUAL_GRAPH
     return takes(group, before, option) and not takes(group, now, option)

@@ -18,7 +18,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms, errors, limits, models
 from jaxdec.algorithms import outer_rates
-from jaxdec.config import communication, factories, sharing, spanning
+from jaxdec.config import communication, factories, random_graphs, sharing, spanning, stable_graphs
 from jaxdec.config.completion import completed
 from jaxdec.config.defaults import FIELDS, default_config
 from jaxdec.config.settings import (
@@ -28,7 +28,6 @@ from jaxdec.config.settings import (
     resolve,
     resolve_data,
 )
-from jaxdec.config.stable_graphs import graph_problem, instability, outer_instability
 from jaxdec.config.task import repeat_registrations
 from jaxdec.data.indexed import check_partition
 from jaxdec.data.sources import UserData
@@ -186,9 +185,7 @@ def validate(
     _check_options(settings)
     builtin = None if config.task.file else resolve_data(config, settings, abstract=abstract)
     _check_executables(settings, builtin.batch_shapes if builtin else 1, config.max_executables)
-    _check_outer_rate(config, settings)
-    if settings.traits.is_synchronous:
-        _check_stability(config, settings)  # This is slow for many nodes, so it comes last.
+    _check_stability(config, settings)  # This is slow for many nodes, so it comes last.
     return settings, builtin
 
 
@@ -578,8 +575,8 @@ def check_peers(config: ConfigDict, settings: Settings) -> None:
         )
     if config.outer.name in ("diloco", "sparseloco"):  # They check that the graph is complete.
         return
-    default = default_config().topology
-    for field, value in config.topology.items():
+    default = factories.with_graph(default_config()).topology
+    for field, value in settings.config.topology.items():
         if value != default.get(field):
             raise ConfigError(
                 f"config.topology.{field}={value!r:.40} is not supported by {named}, which draws a "
@@ -701,32 +698,40 @@ def _remedy(settings: Settings, per_process: int) -> str:
 
 
 def _check_stability(config: ConfigDict, settings: Settings) -> None:
-    fields = config.algorithm if settings.sync is None else config.outer
-    if config.allow_unstable or fields.name == factories.ALLREDUCED:
+    """Names all problems at once, because the option that overrides one overrides the others."""
+    if config.allow_unstable:
         return
+    problems = _outer_rate_problem(settings), _graph_problem(config, settings)
+    if any(problems):
+        raise ConfigError(f"config: {'; and '.join(filter(None, problems))}; {_ALLOW}")
+
+
+def _graph_problem(config: ConfigDict, settings: Settings) -> str | None:
+    fields, graph = config.algorithm if settings.sync is None else config.outer, settings.topology
+    if not settings.traits.is_synchronous or fields.name == factories.ALLREDUCED:
+        return None
     if settings.graphs is not None:  # Its graphs need not repeat, and are checked one by one.
         if fields.name in algorithms.having(needs_static_symmetric=True):
             raise ConfigError(
                 f"{fields.name} needs a static graph, but topology is a function of the step or "
                 "is redrawn; pass one symmetric matrix, or use gradient_tracking"
             )
-        return
+        if random_graphs.redraw(config) != "step":
+            return None
+        return stable_graphs.redrawn_instability(fields, graph, settings.graphs.matrix)
     if fields.name in factories.CUSTOM_ALGORITHMS:
-        problem = graph_problem(settings.topology)
-    else:
-        explain = instability if settings.sync is None else outer_instability
-        problem = explain(fields, settings.topology)
-    if problem:
-        raise ConfigError(f"config: {problem}; {_ALLOW}")
+        return stable_graphs.graph_problem(graph)
+    if settings.sync is None:
+        return stable_graphs.instability(fields, graph)
+    return stable_graphs.outer_instability(fields, graph)
 
 
-def _check_outer_rate(config: ConfigDict, settings: Settings) -> None:
-    """Refuses an outer learning rate that is too large for the momentum and the delay."""
+def _outer_rate_problem(settings: Settings) -> str | None:
+    """Says if the outer learning rate is too large for the momentum and the delay."""
     name, sync = settings.outer.name, settings.sync
-    if config.allow_unstable or sync is None or name not in outer_rates.COVERED:
-        return
+    if sync is None or name not in outer_rates.COVERED:
+        return None
     defaults = inspect.signature(algorithms.outer.NAMES[name]).parameters
     values = {"momentum": 0, **{x: defaults[x].default for x in defaults}, **settings.outer.options}
     rate, momentum = values["learning_rate"], values["momentum"]
-    if problem := outer_rates.instability(rate, momentum, sync.every, sync.delay):
-        raise ConfigError(f"config: {problem}; {_ALLOW}")
+    return outer_rates.instability(rate, momentum, sync.every, sync.delay)

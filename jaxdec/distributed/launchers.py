@@ -223,8 +223,10 @@ def check_mpirun(given: Job, environment: Mapping[str, str], engine: str) -> Non
     if job is not None:
         raise HostsError(
             f"config.engine={engine!r} needs mpirun, but another launcher started these "
-            f"{job.processes} processes; use mpirun -n {job.processes} --bind-to none jaxdec "
-            "train ..., or --processes=1 for independent runs; only Open MPI's mpirun works"
+            f"{job.processes} processes; use Open MPI's mpirun --with-ft ulfm --bind-to none -n "
+            f"{job.processes} jaxdec train ..., or under Slurm the job file from jaxdec launch "
+            f"--print=slurm --engine={engine} --config=default --config.nodes={job.processes}, or "
+            "--processes=1 for independent runs"
         )
 
 

@@ -1,6 +1,6 @@
 """Synchronous training in which one compiled step updates all nodes."""
 
-import jax
+import functools
 
 from jaxdec import storage
 from jaxdec.distributed import hosts
@@ -17,17 +17,17 @@ from jaxdec.run.run import Run
 
 def train_run(run: Run, folder: storage.Path | None) -> Store:
     """Trains a run unless it has finished, and returns its store."""
-    # The processes of a mesh must all compile, whatever each sees in its folder.
-    has_ended = jax.process_count() == 1 and folder and (folder / "summary.json").exists()
-    loop = (
-        step_loop.check_memory(run.program, run.data)
-        if device_memory.limit() and not has_ended
-        else None
-    )
     store = store_for(run, folder)
-    with start_run(store) as context, hosts.blaming_lost_hosts():
+
+    @functools.cache
+    def compiled() -> step_loop.StepLoop | None:
+        with hosts.blaming_lost_hosts():
+            has_limit = device_memory.limit()
+            return step_loop.check_memory(store.run.program, store.run.data) if has_limit else None
+
+    with start_run(store, compiled) as context, hosts.blaming_lost_hosts():
         if context is not None:
-            store.measured = train(context, loop)
+            store.measured = train(context, compiled())
     return store
 
 

@@ -74,7 +74,7 @@ class Gossip:
         leaf separately. Packing costs a copy and does not change the result. It is not used with
         "int8", `specs` or `slices_means`.
       parts: The number of consecutive transfers into which the method `mixed` splits the tree. More
-        parts need smaller receive buffers.
+        parts need smaller receive buffers. Gossip in "int2" and "int4" sends as many messages.
       by_permutes: Whether hierarchical gossip builds its reduce-scatter and all-gather from
         `ppermute`, for backends that overlap no other collective with computation.
       explicit_phase: If False, jaxdec searches the Python call stack for optimizer wrappers that

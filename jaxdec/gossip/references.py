@@ -172,9 +172,16 @@ def exchange(
     def round_(phase: int, tree: PyTree, references: tuple[PyTree, ...]) -> PyTree:
         if phase not in rounds:
             return dataclasses.replace(gossip, wire_dtype=None)(tree, phase), references
-        on_device = functools.partial(_on_device, rounds[phase], _form(gossip), gossip.axis_name)
-        trees = tree, after, *references
-        delta, _, *moved = rows.on_shards(gossip, on_device, _unchanged, None, *trees)
+        stages = _Stages(rounds[phase], _form(gossip), gossip.axis_name)
+        delta, _, *moved = rows.on_shards(
+            gossip,
+            stages.combine,
+            _unchanged,
+            None,
+            *(tree, after, *references),
+            before=[stages.encode, stages.send] if stages.links else [],
+            parts=gossip.parts,
+        )
         return delta, tuple(moved)
 
     return gossip._select_round(round_, phase, wire.without_infinities(tree), references)
@@ -196,56 +203,76 @@ def _form(gossip: Gossip) -> rows.Rows:
     return rows.Rows(gossip.few_bits)
 
 
-def _on_device(
-    links: Sequence[Link],
-    form: rows.Rows,
-    axis_name: str,
-    spare: Sequence[Axes],
-    scalar: None,
-    arrays: Arrays,
-    after: Arrays,
-    *references: Arrays,
-) -> tuple[Arrays, ...]:
-    """Implements `exchange` for the shards of one device."""
-    del scalar
-    if not links:
-        return _unchanged(arrays, after, *references)
-    choices = [_Choice(link.slot, axis_name) for link in links]
-    replies = [_Choice(link.reply, axis_name) for link in links]
-    senders = permute.links_of(tuple(link.exchange for link in links), axis_name)
-    by_array = list(zip(*references, strict=True))
-    shared = [[choice.among(held) for choice in choices] for held in by_array]
-    encoded = [
-        [form.encode(_wide(x, x) - _wide(r, x)) for r in each]
-        for x, each in zip(arrays, shared, strict=True)
-    ]
+_Messages = tuple[Arrays, jax.Array]  # Each array's message for each link, and a device's transfer.
 
-    def send(messages: jax.Array) -> jax.Array:
-        arrived = []
-        for sender, reply, own in zip(senders, replies, messages, strict=True):
-            theirs = permute.send_and_receive(reply.among(messages), sender.source, axis_name)
-            arrived.append(permute.select_received(theirs, own, sender.hears))
-        return overlap.used_after(after, jnp.stack(arrived))
 
-    # Without the barrier, XLA would encode again wherever a node decodes its own message.
-    sent = lax.optimization_barrier([jnp.stack([x for x, _ in each]) for each in encoded])
-    received = streams.together(lambda: rows.send_together(send, sent, spare))
-    if any(spare):  # The GPUs of a node may have encoded differently, and each has sent a share.
-        sent = rows.send_together(lambda own: own, sent, spare)
-    results = []
-    for i, x in enumerate(arrays):
-        terms, held = [], list(by_array[i])
-        for k, (_, decode) in enumerate(encoded[i]):
-            ours, theirs = decode(sent[i][k]), decode(received[i][k])
-            terms.append(jnp.asarray(senders[k].mine, ours.dtype) * (theirs - ours))
-            moved = _wide(shared[i][k], x) + (ours + theirs) / 2
-            held = choices[k].replaced(held, rows.as_bfloat16(moved))
-        results.append((sum(terms[1:], terms[0]).astype(x.dtype), after[i], *held))
-    return tuple(map(list, zip(*results, strict=True)))
+@dataclasses.dataclass(frozen=True)
+class _Stages:
+    """The `stages` of `exchange` on one device. `xla.early_send` puts barriers between them."""
+
+    links: Sequence[Link]
+    form: rows.Rows
+    axis_name: str
+
+    def encode(
+        self, spare: Sequence[Axes], _: None, arrays: Arrays, after: Arrays, *references: Arrays
+    ) -> _Messages:
+        del after
+        choices = [_Choice(link.slot, self.axis_name) for link in self.links]
+        sent = []
+        for x, *held in zip(arrays, *references, strict=True):
+            differences = [_wide(x, x) - _wide(choice.among(held), x) for choice in choices]
+            sent.append(jnp.stack([self.form.encode(each)[0] for each in differences]))
+        # Without the barrier, XLA would encode again wherever a node decodes its own message.
+        sent = lax.optimization_barrier(sent)
+        return sent, rows.packed(sent, spare)
+
+    def send(self, spare: Sequence[Axes], messages: _Messages, *lists: Arrays) -> _Messages:
+        del spare, lists
+        sent, packed = messages
+
+        def transfers() -> jax.Array:
+            arrived = []
+            for link, sender, own in zip(self.links, self._senders(), packed, strict=True):
+                reply = _Choice(link.reply, self.axis_name).among(packed)
+                theirs = permute.send_and_receive(reply, sender.source, self.axis_name)
+                arrived.append(permute.select_received(theirs, own, sender.hears))
+            return jnp.stack(arrived)
+
+        return sent, streams.together(transfers)
+
+    def combine(
+        self,
+        spare: Sequence[Axes],
+        messages: _Messages,
+        arrays: Arrays,
+        after: Arrays,
+        *references: Arrays,
+    ) -> tuple[Arrays, ...]:
+        if not self.links:
+            return _unchanged(arrays, after, *references)
+        sent, arrived = messages
+        received = rows.unpacked(overlap.used_after(after, arrived), sent, spare)
+        if any(spare):  # A node's GPUs may have encoded differently, and each has sent a share.
+            sent = rows.send_together(lambda own: own, sent, spare)
+        choices = [_Choice(link.slot, self.axis_name) for link in self.links]
+        senders, results = self._senders(), []
+        for i, (x, *before) in enumerate(zip(arrays, *references, strict=True)):
+            terms, held, dtype = [], before, wire.sum_dtype(x.dtype)
+            for k, choice in enumerate(choices):
+                ours, theirs = (self.form.decode(q[i][k], x.shape, dtype) for q in (sent, received))
+                terms.append(jnp.asarray(senders[k].mine, dtype) * (theirs - ours))
+                moved = _wide(choice.among(before), x) + (ours + theirs) / 2
+                held = choice.replaced(held, rows.as_bfloat16(moved))
+            results.append((sum(terms[1:], terms[0]).astype(x.dtype), after[i], *held))
+        return tuple(map(list, zip(*results, strict=True)))
+
+    def _senders(self) -> list[permute.Link]:
+        return permute.links_of(tuple(link.exchange for link in self.links), self.axis_name)
 
 
 def _unchanged(arrays: Arrays, *others: Arrays) -> tuple[Arrays, ...]:
-    """Returns what `_on_device` does for a round in which nothing is sent."""
+    """Returns what `_Stages.combine` does for a round in which nothing is sent."""
     return [jnp.zeros_like(x) for x in arrays], *others
 
 

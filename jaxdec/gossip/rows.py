@@ -20,6 +20,7 @@ from jaxdec._quantizers import BLOCK, LARGEST_INTEGERS, two_levels
 from jaxdec._typing import PyTree
 from jaxdec.gossip import wire
 from jaxdec.gossip.gossip import Gossip, OnShards
+from jaxdec.gossip.packing import partition_leaves
 from jaxdec.gossip.stages import Stage
 
 Arrays = list[jax.Array]
@@ -102,15 +103,19 @@ def on_shards(
     scalar: jax.Array | None,
     *trees: PyTree,
     before: Sequence[Stage] = (),
+    parts: int = 1,
 ) -> list[PyTree]:
     """Calls `gossip.map_shards` for trees of one structure, and returns trees like them.
 
-    Empty leaves are returned as they are.
+    There is one call for each of about `parts` groups of leaves. Empty leaves are returned as they
+    are.
     """
     leaves = [list(map(jnp.asarray, jax.tree.leaves(tree))) for tree in trees]
     prefix = jax.P() if gossip.specs is None else gossip.specs
     specs = jax.tree.leaves(jax.tree.broadcast(prefix, trees[0]))
-    if used := [i for i, x in enumerate(leaves[0]) if x.size]:
+    filled = [i for i, x in enumerate(leaves[0]) if x.size]
+    for part in partition_leaves([leaves[0][i] for i in filled], parts, cuts_leaves=False):
+        used = [filled[index] for index, _, _ in part]
         lists = [[each[i] for i in used] for each in leaves]
         found = gossip.map_shards(f, alone, [specs[i] for i in used], scalar, lists, before)
         for each, arrays in zip(leaves, found, strict=True):

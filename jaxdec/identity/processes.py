@@ -18,7 +18,9 @@ from ml_collections import ConfigDict
 
 import jaxdec
 from jaxdec import storage
-from jaxdec.config import automatic, serialization, task
+from jaxdec.config import automatic, factories, serialization, task
+from jaxdec.config.completion import changed
+from jaxdec.config.defaults import USUAL_GRAPH
 from jaxdec.config.factories import differences
 from jaxdec.config.saved_fields import dotted
 from jaxdec.data import sources
@@ -82,16 +84,23 @@ def config_for_workdir(
     config: ConfigDict, folder: storage.Path | None, processes: Processes = JAX_PROCESSES
 ) -> ConfigDict:
     """Fills in what a config leaves open as a workdir's run chose it. All processes call this."""
-    if folder is None or not automatic.is_open(config):
+    usual = config.topology.to_dict() | {"name": USUAL_GRAPH}
+    chosen = factories.with_graph(config).topology.to_dict()
+    is_replaced = config.topology.name is None and chosen != usual
+    if folder is None or not (automatic.is_open(config) or is_replaced):
         return config
 
     def read() -> dict[str, Any] | None:
         if workdir.read_if_exists(folder / "config.json") is None:
             return None
         saved = workdir.read_config(folder, f"--workdir={folder}")
-        return {name: saved[name] for name in ("local_steps", "outer")}
+        return {name: saved[name] for name in ("local_steps", "outer", "algorithm", "topology")}
 
-    return automatic.as_saved(config, processes.on_first(read, ConfigError))
+    saved = processes.on_first(read, ConfigError)
+    is_same_method = saved and saved["algorithm"]["name"] == config.algorithm.name
+    if is_replaced and is_same_method and saved["topology"] == usual:
+        config = changed(config, topology=usual)
+    return automatic.as_saved(config, saved)
 
 
 def compare(everyone: Sequence[dict[str, Any]]) -> None:

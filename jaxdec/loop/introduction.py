@@ -4,14 +4,18 @@ import functools
 from collections.abc import Iterator
 
 from ml_collections import ConfigDict
+from rich.filesize import decimal
 
 from jaxdec import algorithms
+from jaxdec import topology as topologies
 from jaxdec.config import task
-from jaxdec.config.factories import ALL_REDUCING
+from jaxdec.config.factories import ALL_REDUCING, graph_name
 from jaxdec.config.settings import Settings
 from jaxdec.data.parallel_text.translation import PairsDataset
+from jaxdec.gossip import Gossip, all_reduce_bytes
 from jaxdec.loop.reporting import learning_rate
 from jaxdec.loop.reporting.metrics import RunLog
+from jaxdec.run.run import Run
 from jaxdec.run.run_data import RunData
 
 
@@ -27,7 +31,28 @@ def subject(config: ConfigDict) -> str:
 
 def topology(config: ConfigDict) -> str:
     """Names the graph that a config uses."""
-    return "none" if config.algorithm.name in ALL_REDUCING else config.topology.name
+    return "none" if config.algorithm.name in ALL_REDUCING else graph_name(config)
+
+
+def traffic(run: Run) -> str:
+    """Says what a node sends, beside all-reduce, and whether the graph is complete."""
+    settings, gossip, params = run.settings, run.program.gossip, run.program.model.params
+    if settings.traits.has_workers:
+        size = Gossip(topologies.ring(2), wire_dtype=settings.wire_dtype).bytes_sent(params, 0)
+        sent = f"{decimal(round(size))} per averaging"
+    else:
+        sent = f"{decimal(round(run.traffic.mean_bytes_sent()))} per step"
+    if not settings.algorithm.gossips:
+        return f"traffic: a node sends {sent}"
+    graph = gossip.between
+    summed = all_reduce_bytes(params, graph.n) * graph.n / settings.nodes
+    links = (graph.messages(phase) for phase in graph.distinct_phases)
+    is_complete = settings.graphs is None and all(x == graph.n * (graph.n - 1) for x in links)
+    return (
+        f"traffic: a node sends {sent}{' to other hosts' * (gossip.local_axis is not None)}, and "
+        f"all-reduce would send {decimal(round(summed))} per step; the graph is "
+        + ("complete" if is_complete else "not complete")
+    )
 
 
 def tell(log: RunLog, settings: Settings, step: int) -> None:

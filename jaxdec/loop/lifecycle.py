@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import importlib.util
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -46,21 +46,30 @@ def console_for(processes: Processes) -> Console:
 
 
 @contextlib.contextmanager
-def start_run(store: Store) -> Iterator[RunContext | None]:
+def start_run(
+    store: Store, check_memory: Callable[[], object] = lambda: None
+) -> Iterator[RunContext | None]:
     """Yields all that a training loop needs, or None if the store's run has already finished.
 
-    To finish the run, set `store.measured` inside the `with` block.
+    To finish the run, set `store.measured` inside the `with` block. `check_memory` runs after the
+    workdir's checks and the header, and before a new workdir or the state is created.
     """
     console = console_for(store.run.processes)
     _check(store.run.settings, store.folder)
-    with store.open() as is_finished:
+
+    @functools.cache
+    def introduce() -> None:
+        for line in _introduction(store.run, store.folder):
+            console.print(line, soft_wrap=True)
+        check_memory()
+
+    with store.open(introduce) as is_finished:
         if is_finished:
             message = f"the run in {store.folder} has already finished; nothing to do"
             console.print(message, soft_wrap=True)
             yield None
             return
-        for line in _introduction(store.run, store.folder):
-            console.print(line, soft_wrap=True)
+        introduce()
         with _context(store, console) as context:
             yield context
         store.records = context.log.history
@@ -89,12 +98,15 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
     has_graph = settings.algorithm.gossips and not settings.traits.uses_hub
     graph = f" on {run.program.topology.name}" if has_graph else ""
     name = "delayed " * settings.algorithm.delayed + settings.algorithm.name
+    name = f"AD-PSGD with {name}" if settings.traits.has_workers else name
     yield (
         f"{name}{graph}: {settings.nodes} nodes, {placed}, "
         f"{sum(x.size for x in jax.tree.leaves(run.program.model.params)):,} parameters per node"
         + ("" if folder is None else f" → {folder}")
     )
     yield from introduction.lines(run.data)
+    if settings.nodes > 1 and not settings.traits.uses_hub:
+        yield introduction.traffic(run)
     yield from filter(
         None, (idle_devices.note(settings), _hierarchy_note(run.program), _scaling_note(settings))
     )
@@ -262,9 +274,11 @@ def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
     run, folder, settings = store.run, store.folder, store.run.settings
     store.summary = {
         "algorithm": settings.algorithm.name,
+        **({"method": "ad_psgd"} if settings.traits.has_workers else {}),
         "topology": introduction.topology(run.config),
+        "graph": run.program.topology.name if settings.algorithm.gossips else "none",
         "nodes": settings.nodes,
-        "lift": settings.lift,
+        "lift": _execution_mode(run),
         "steps": log.history[-1]["step"],  # A callback may have stopped the run early.
         "seed": settings.seed,
         **_shares(run.program),
@@ -290,6 +304,14 @@ def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
             from jaxdec.loop.reporting import plots
 
             plots.save_run(folder / "plots", settings.graphs or run.program.topology, log.history)
+
+
+def _execution_mode(run: Run) -> str:
+    """Returns "simulate" or "mesh" if one program runs all nodes, or else what its workers are."""
+    if run.settings.traits.is_one_program or run.config.clock.enabled:
+        return run.settings.lift
+    are_threads = run.settings.traits.has_workers and run.processes.count == 1
+    return "threads" if are_threads else "processes"
 
 
 def _warn_if_never_exchanged(settings: Settings, steps: int) -> None:

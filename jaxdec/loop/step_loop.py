@@ -14,6 +14,7 @@ from jax import lax
 from jaxdec import data
 from jaxdec._arrays import tree_bytes
 from jaxdec.config.settings import Settings
+from jaxdec.console import if_slow
 from jaxdec.errors import ConfigError
 from jaxdec.loop.data_order import DataOrder, Position
 from jaxdec.loop.reporter import intervals
@@ -80,7 +81,9 @@ def check_memory(program: Program, run_data: RunData) -> "StepLoop | None":
         device_memory.check(program, size=size)
         return None
     loop = StepLoop(step.lifted, program)
-    device_memory.check(program, size=loop.peak_memory(state, *others))
+    with device_memory.compiling():
+        size = loop.peak_memory(state, *others)
+    device_memory.check(program, size=size)
     return loop
 
 
@@ -247,6 +250,7 @@ class SingleRun:
         self._state: Any = self._step.pack(state)
         self._load = loader(run.data, int(state.step), loop, context.position)
         self.next_count = Pace(run.settings, loop).next_count
+        self._say, self._called = context.log.note, set[Any]()
 
     @property
     def note(self) -> str | None:
@@ -268,6 +272,16 @@ class SingleRun:
         return batches if self.loop else self._run.program.put_batch(batches)
 
     def __call__(self, batches: Mapping[int, data.Batch], step: int) -> Metrics:
+        program = self._run.program
+        shapes = [x.shape for x in jax.tree.leaves(batches)] if program.batch_shapes > 1 else []
+        if (kind := (self.phase(step), *shapes)) in self._called:
+            return self._call(batches, step)
+        self._called.add(kind)
+        count = 1 if self.loop else program.executables
+        with if_slow(self._say, f"compiling step {len(self._called)} of {count}"):
+            return self._call(batches, step)
+
+    def _call(self, batches: Mapping[int, data.Batch], step: int) -> Metrics:
         if self.loop:
             self._state, metrics = self.loop(self._state, batches[0], self._step.placed_frozen)
         else:

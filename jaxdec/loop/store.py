@@ -78,8 +78,11 @@ class Store:
         self.checkpoints, self.records, self.summary = InMemory(), [], {}
 
     @contextlib.contextmanager
-    def open(self) -> Iterator[bool]:
-        """Checks and locks the workdir, and yields whether its run has already finished."""
+    def open(self, before_creating: Callable[[], None] = lambda: None) -> Iterator[bool]:
+        """Checks and locks the workdir, and yields whether its run has already finished.
+
+        If `before_creating` raises an error, a new workdir stays free for another config.
+        """
         folder = self.folder
         # Once a run has its own checkpoint, the source of `restore` may have been deleted.
         if self.run.settings.restore is not None and self._newest() is None:
@@ -108,6 +111,8 @@ class Store:
         config = self.run.config  # A peer has only now chosen its automatic local steps.
         self.on_each_disk(lambda: _make(folder), ConfigError)
         with lock.locked(folder, self.on_each_disk):
+            if not self.on_each_disk(lambda: workdir.check(folder, config), ConfigError):
+                before_creating()
             self.on_each_disk(lambda: workdir.create(folder, config), ConfigError)
             self._record_identity(folder)
             if self.source is None:

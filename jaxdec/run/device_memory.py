@@ -2,7 +2,6 @@
 
 import contextlib
 import copy
-import itertools
 import math
 import os
 import warnings
@@ -15,7 +14,7 @@ from ml_collections import ConfigDict
 
 from jaxdec._arrays import tree_bytes
 from jaxdec.config import factories
-from jaxdec.console import screen
+from jaxdec.console import if_slow, screen
 from jaxdec.data.chats import conversations
 from jaxdec.distributed import engine_table, hosts
 from jaxdec.errors import ConfigError, warn
@@ -73,12 +72,14 @@ def needed(program: Program) -> int:
     if settings.traits.is_one_program:
         return of_steps(program, program.step_phases[:1])
     if settings.traits.uses_hub:
-        return peak(buffers(peer_step.lower(program).compile()))
+        with compiling():
+            return peak(buffers(peer_step.lower(program).compile()))
     longest = program.abstract_batch(program.batch_shapes - 1)
     batch = jax.tree.map(lambda x: x.update(shape=x.shape[1:], sharding=None), longest)
     arrays = jax.eval_shape(lambda *x: x, model.params, model.statistics, model.frozen)
     gradient = jax.jit(make_gradient(program.objective, accumulate=settings.accumulate))
-    compiled = gradient.lower(*arrays, batch, jax.random.key(0)).compile()
+    with compiling():
+        compiled = gradient.lower(*arrays, batch, jax.random.key(0)).compile()
     # Asynchronous workers keep the optimizer state in host memory.
     has_workers = settings.traits.has_workers
     state = () if has_workers else state_shapes(program.tx, model.params, program.gossip)
@@ -88,11 +89,20 @@ def needed(program: Program) -> int:
 def of_steps(program: Program, phases: Iterable[Any]) -> int:
     """Returns the bytes for the largest of some steps, which then need no second compilation."""
     phases = sorted(set(phases))
-    if cache.is_shared():
-        programs = itertools.product(phases, range(program.batch_shapes))
-        _compile_once([program.lower_packed(phase, shape) for phase, shape in programs])
     step, inputs = _largest_step(program)
-    return max(step.peak_memory(*inputs, phase=phase) for phase in phases)
+    sizes = []
+    for i, phase in enumerate(phases, 1):
+        with compiling(i, len(phases)):
+            if cache.is_shared():
+                _compile_once([program.lower_packed(phase, x) for x in range(program.batch_shapes)])
+            sizes.append(step.peak_memory(*inputs, phase=phase))
+    return max(sizes)
+
+
+def compiling(number: int = 1, count: int = 1) -> contextlib.AbstractContextManager[None]:
+    """Reports the compilation of one of a run's `count` steps, if it takes long."""
+    say = screen(quiet=jax.process_index() > 0).print
+    return if_slow(say, f"compiling step {number} of {count}")
 
 
 def _largest_step(program: Program) -> tuple[Lifted, tuple[Any, ...]]:

@@ -280,12 +280,12 @@ class Program:
         )
         given = self.given_rounds
         step = make(tx) if given is None else given.node_step(make, self.algorithm, self.gossip)
-        step = communication.streams_of(self.settings, platform).apply(step)
         sends_shares = self.settings.lift == "mesh" and self.settings.mesh.data > 1
         has_stages = hierarchical or self.gossip.parts > 1 or sends_shares or has_two_hops
         if has_stages and "overlap" not in self.settings.disable_passes:
             step = interleave(step)
-        return step
+        step = communication.with_early_sends(step, self.settings, platform, self.gossip)
+        return communication.streams_of(self.settings, platform).apply(step)
 
     def abstract_state(self) -> TrainState:
         """Returns the shapes, dtypes and shardings of `initial_state` without allocating it."""

@@ -84,7 +84,7 @@ def _measured(run: Outcome) -> float:
 
     If all nodes were simulated on one device, this is the step time divided by the node count.
     """
-    sharing = run.config.nodes if run.summary["lift"] == "simulate" else 1
+    sharing = run.config.nodes if run.summary["lift"] in ("simulate", "threads") else 1
     speed = run.summary["steps_per_second"] * sharing
     return 1 / speed if speed else np.inf
 

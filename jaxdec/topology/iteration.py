@@ -1,7 +1,8 @@
 """Stability analysis, which iterates on graphs too large for a dense eigendecomposition."""
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
 
 import numpy as np
 
@@ -74,11 +75,14 @@ def on_disagreement(topology: Topology, step: Step) -> Period:
         polynomial in W of degree at most two. The coefficients are found by evaluating `step` at 0,
         1 and −1.
     """
+    return _through([_mixing(topology, phase) for phase in range(topology.period)], step)
+
+
+def _through(rounds: Sequence[Callable[[np.ndarray], np.ndarray]], step: Step) -> Period:
     at_zero, at_one, at_minus = step(np.array([0.0, 1.0, -1.0])[:, None, None])
     linear, quadratic = (at_one - at_minus) / 2, (at_one + at_minus) / 2 - at_zero
     coefficients = [at_zero, linear, quadratic] if quadratic.any() else [at_zero, linear]
     joined = np.concatenate(coefficients, axis=1)
-    rounds = [_mixing(topology, phase) for phase in range(topology.period)]
 
     def period(X: np.ndarray) -> np.ndarray:
         for mix in rounds:
@@ -104,7 +108,26 @@ def _mixing(topology: Topology, phase: int) -> Callable[[np.ndarray], np.ndarray
     n = topology.n
     receiver, source, weight = blocks.edges(topology, phase)
     W = sparse.csr_array((weight, (receiver, source)), shape=(n, n))
+    return _times(W)
+
+
+def _times(W: Any) -> Callable[[np.ndarray], np.ndarray]:
     return lambda X: np.stack([W @ part for part in X])
+
+
+def late_growth(matrices: Iterable[Any], topology: Topology, step: Step) -> float:
+    """Returns the factor by which differences between nodes grow in the last half of some rounds.
+
+    `matrices` are the mixing matrices, with None for a global average. The rounds end early once
+    the differences have vanished or exploded.
+    """
+    X, lengths = _start(topology, step, 1), []
+    for W in matrices:
+        X = _through([np.zeros_like if W is None else _times(W)], step)(X)
+        lengths.append(float(np.linalg.norm(X)))
+        if not 1e-8 < lengths[-1] < 1e12:
+            break
+    return lengths[-1] and lengths[-1] / lengths[len(lengths) // 2]
 
 
 def surely_decays(topology: Topology, step: Step) -> bool:

@@ -107,18 +107,19 @@ def ring(n: int) -> Topology:
       n: The number of nodes.
 
     Returns:
-      A static, symmetric topology with weights ⅓.
+      A static, symmetric topology with weights ⅓. Two nodes have a single link, with weight ½.
 
     Raises:
-      ValueError: If `n` is less than 3.
+      ValueError: If `n` is less than 2.
 
     Examples:
       >>> from jaxdec.topology import ring
       >>> ring(5).matrix(0).round(2)[0].tolist()
       [0.33, 0.33, 0.0, 0.0, 0.33]
     """
-    at_least("ring", n, 3)
-    return Topology(f"ring({n})", n, (offsets_round(n, (1, -1), 1 / 3),))
+    at_least("ring", n, 2)
+    offsets = (1, -1) if n > 2 else (1,)
+    return Topology(f"ring({n})", n, (offsets_round(n, offsets, 1 / (len(offsets) + 1)),))
 
 
 def _mesh_2d(name: str, n: int, rows: int | None, wrap: bool) -> Topology:

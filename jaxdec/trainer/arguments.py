@@ -72,7 +72,7 @@ def parse(
     See `fit` for their meaning. The task holds the model, loss and data. `fit` handles `workdir`
     and `verbose` separately.
     """
-    optional = ("nodes", "steps", "mesh", "algorithm", "clock")
+    optional = ("nodes", "steps", "topology", "mesh", "algorithm", "clock")
     fields = {k: v for k, v in fields.items() if v is not None or k not in optional}
     if epochs is not None:
         if "steps" in fields:
@@ -84,10 +84,8 @@ def parse(
         if isinstance(train, EachNode):  # Counting and training should not both load the data.
             train = EachNode(functools.cache(train.load))
     task = Task(model, loss, train, test, scores, trainable, callbacks=callbacks)
-    given = _parse_topology(
-        fields.get("topology", default_config().topology.name),
-        allow_unstable=bool(fields.get("allow_unstable")),
-    )
+    allow_unstable = bool(fields.get("allow_unstable"))
+    given = _parse_topology(fields.get("topology", {}), allow_unstable=allow_unstable)
     fields["topology"] = given.fields
     if given.nodes is not None:
         fields.setdefault("nodes", given.nodes)

@@ -45,7 +45,7 @@ def fit(
     trainable: Trainable = None,
     workdir: storage.PathLike | None = None,
     nodes: int | None = None,
-    topology: arguments.Graph = "one_peer_exponential",
+    topology: arguments.Graph | None = None,
     participation: float = 1.0,
     weight_nodes: str = "equal",
     algorithm: str | Mapping[str, object] | None = None,
@@ -104,7 +104,8 @@ def fit(
       topology: The communication graph: a name, the path of an edge list or of a GraphML or GML
         file, a list of edges, a `Topology`, a NetworkX graph, or a mixing matrix. It may also be a
         function that takes the step, or with `local_steps` the number of the exchange, and returns
-        one of the last three. To add options, pass a dict with "name", "file" or "graph".
+        one of the last three. To add options, pass a dict with "name", "file" or "graph". None
+        selects "one_peer_exponential", unless the method needs another graph.
       participation: The fraction of the nodes that train and communicate in a round. They are drawn
         at random, and the others keep their model and optimizer state.
       weight_nodes: How much each node's loss counts: "equal", or "examples" for its number of

@@ -7,7 +7,8 @@ import jax
 from jax.extend import core
 from jax.extend.core import primitives
 
-from jaxdec.xla import internals
+from jaxdec.xla import barrier, internals
+from jaxdec.xla.jaxprs import free_inputs, outputs_of
 
 # The parameter in which each of these primitives holds its body.
 _BODIES = {
@@ -66,6 +67,45 @@ def evaluate(closed: core.ClosedJaxpr, shapes: Any, *args: Any) -> Any:
     """Runs a jaxpr on the leaves of `args`, and structures its results like `shapes`."""
     results = core.jaxpr_as_fun(closed)(*jax.tree.leaves(args))
     return jax.tree.unflatten(jax.tree.structure(shapes), results)
+
+
+class Evaluation:
+    """Evaluates the equations of a jaxpr in an order of the caller's, with barriers between them.
+
+    Attributes:
+      values: The latest value of each variable.
+    """
+
+    def __init__(self, jaxpr: core.Jaxpr, consts: Sequence[Any], arguments: Sequence[Any]):
+        self._jaxpr, self._done = jaxpr, set[int]()
+        self.values = dict(zip(jaxpr.constvars, consts, strict=True))
+        self.values |= zip(jaxpr.invars, arguments, strict=True)
+
+    def run(self, equations: Sequence[core.JaxprEqn]) -> None:
+        """Evaluates equations whose other inputs are known."""
+        needs = free_inputs(equations)
+        f = as_function(self._jaxpr, equations, needs, outputs_of(equations))
+        self.finish(equations, f(*(self.values[v] for v in needs)))
+
+    def finish(self, equations: Sequence[core.JaxprEqn], results: Sequence[Any]) -> None:
+        """Records the results of equations."""
+        self.values.update(zip(outputs_of(equations), results, strict=True))
+        self._done.update(map(id, equations))
+
+    def barrier(self, together: Sequence[Any]) -> None:
+        """Makes every later use of one of these variables wait for all of them."""
+        together = list(dict.fromkeys(together))
+        found = barrier.barrier(*(self.values[v] for v in together))
+        self.values.update(zip(together, found, strict=True))
+
+    def remaining(self) -> list[core.JaxprEqn]:
+        """Returns the equations that have not been evaluated."""
+        return [each for each in self._jaxpr.eqns if id(each) not in self._done]
+
+    def results(self) -> list[Any]:
+        """Returns the jaxpr's results."""
+        outputs = self._jaxpr.outvars
+        return [v.val if isinstance(v, core.Literal) else self.values[v] for v in outputs]
 
 
 def is_in(v: Any, variables: Collection[Any]) -> bool:

@@ -114,6 +114,19 @@ def ancestors(
     return found[::-1]
 
 
+def descendants(
+    equations: Sequence[core.JaxprEqn], after: Sequence[core.JaxprEqn]
+) -> list[core.JaxprEqn]:
+    """Returns the equations in `after` that depend on `equations`, directly or indirectly."""
+    made = set(outputs_of(equations))
+    found = []
+    for each in after:
+        if not made.isdisjoint(inputs_of(each)):
+            made.update(each.outvars)
+            found.append(each)
+    return found
+
+
 def axis_names(equation: core.JaxprEqn) -> frozenset[str]:
     """Returns the named axes over which a collective runs."""
     axes = equation.params.get("axis_name", equation.params.get("axes"))

@@ -18,13 +18,12 @@ import numpy as np
 from jax.extend import core
 
 from jaxdec.xla import internals, passes, streams
-from jaxdec.xla.jaxpr_edit import as_function
+from jaxdec.xla.jaxpr_edit import Evaluation
 from jaxdec.xla.jaxprs import (
     COLLECTIVES,
     SUMS,
     ancestors,
     bytes_of,
-    free_inputs,
     inner_of,
     inputs_of,
     outputs_of,
@@ -147,13 +146,8 @@ def _evaluate(
     shares = _needed(outputs_of(itertools.chain(*parts.stages[-1:])), resharding)
     if not any(parts.work) or (len(parts.stages) < 2 and not shares):
         return core.jaxpr_as_fun(closed)(*arguments)
-    values = dict(zip(jaxpr.constvars, closed.consts, strict=True))
-    values |= zip(jaxpr.invars, arguments, strict=True)
-
-    def run(equations: Sequence[core.JaxprEqn]) -> None:
-        needs, makes = free_inputs(equations), outputs_of(equations)
-        found = as_function(jaxpr, equations, needs, makes)(*(values[v] for v in needs))
-        values.update(zip(makes, found, strict=True))
+    evaluation = Evaluation(jaxpr, closed.consts, arguments)
+    values, run = evaluation.values, evaluation.run
 
     def barrier(together: Sequence[Any]) -> None:
         found = jax.lax.optimization_barrier([values[v] for v in together])
@@ -219,7 +213,7 @@ def _evaluate(
         run_after(held, parts.after)
     else:
         run(parts.after)
-    return [v.val if isinstance(v, core.Literal) else values[v] for v in jaxpr.outvars]
+    return evaluation.results()
 
 
 def _group_equations(equations: Sequence[core.JaxprEqn]) -> _Parts:
@@ -275,6 +269,14 @@ def _needed(values: Sequence[Any], equations: Sequence[core.JaxprEqn]) -> list[A
     """Returns the variables in `values` that are inputs of `equations`."""
     taken = {v for each in equations for v in inputs_of(each)}
     return [v for v in values if v in taken]
+
+
+def barrier_after(equations: Sequence[core.JaxprEqn], least: int) -> tuple[int, list[Any]]:
+    """Chooses a barrier that follows the first `least` equations. See `_BarrierPositions.at`."""
+    work = [work_of(each, FLOPS_A_BYTE) for each in equations]
+    products = set(outputs_of(itertools.compress(equations, work)))
+    cuts = _BarrierPositions(_Parts([], [], list(equations), work, [], products), [])
+    return cuts.at(cuts.done[min(least + 1, len(equations))])
 
 
 class _BarrierPositions:

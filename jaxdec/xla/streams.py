@@ -14,7 +14,7 @@ import contextlib
 import ctypes
 import functools
 import os
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -156,7 +156,7 @@ def together(exchange: Callable[[], Any]) -> Any:
     for (_, sends), stage in sorted(stages.items()):
         if sends and len(stage) > 1:
             makes = [each.outvars[0] for each in stage]
-            found = _group(stage, read(each.invars[0] for each in stage))
+            found = group(stage, read(each.invars[0] for each in stage))
         else:
             needs, makes = free_inputs(stage), outputs_of(stage)
             found = as_function(jaxpr, stage, needs, makes)(*read(needs))
@@ -164,7 +164,7 @@ def together(exchange: Callable[[], Any]) -> Any:
     return jax.tree.unflatten(jax.tree.structure(shapes), read(jaxpr.outvars))
 
 
-def _group(sends: list[core.JaxprEqn], messages: list[jax.Array]) -> list[jax.Array]:
+def group(sends: Sequence[core.JaxprEqn], messages: list[jax.Array]) -> list[jax.Array]:
     """Runs `ppermute`s as one NCCL group. XLA fails if anything else gets in, even a resharding."""
 
     @jax.jit

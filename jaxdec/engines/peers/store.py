@@ -2,7 +2,7 @@
 
 import contextlib
 import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from jaxdec import storage
@@ -40,8 +40,8 @@ class PeerStore(Store):
         self._peer = peer
 
     @contextlib.contextmanager
-    def open(self) -> Iterator[bool]:
-        with super().open() as is_finished:
+    def open(self, before_creating: Callable[[], None] = lambda: None) -> Iterator[bool]:
+        with super().open(before_creating) as is_finished:
             if self.folder is None:
                 self._check_terms()
             yield is_finished

@@ -12,7 +12,7 @@ from jaxdec.config import serialization
 from jaxdec.config.factories import differences, make_schedule
 from jaxdec.data import ranges
 from jaxdec.distributed import hosts
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 from jaxdec.loop.resuming import conversion, node_labels
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
@@ -62,7 +62,7 @@ def _locate(
             f"config.restore={folder} is at step {saved.step} already; set config.steps above that "
             "step to train further"
         )
-    if config.algorithm.rescale_momentum and not config.allow_unstable:
+    if config.algorithm.rescale_momentum:
         _check_rise_of_rate(folder, saved.step, config)
     # The config has the saved run's own ranges, and the position has those that it inherited.
     named = ranges.parse(workdir.read_config(folder, str(folder))["skip_batches"])
@@ -80,11 +80,13 @@ def _check_rise_of_rate(folder: storage.Path, step: int, config: ConfigDict) -> 
     """Refuses to multiply a momentum that was divided by a rate of almost 0 by a far larger one."""
     before = float(make_schedule(workdir.saved_config(folder, str(folder)))(step - 1))
     if before and (now := float(make_schedule(config)(step))) > _LARGEST_RISE * before:
-        raise ConfigError(
+        problem = (
             f"config.restore={folder} raises the learning rate from {before:.2g} to {now:.2g}, at "
-            "which algorithm.rescale_momentum=True can diverge; restore an earlier checkpoint, or "
-            "set config.allow_unstable=True"
+            "which algorithm.rescale_momentum=True can diverge; restore an earlier checkpoint"
         )
+        if not config.allow_unstable:
+            raise ConfigError(f"{problem}, or set config.allow_unstable=True")
+        warn(problem)  # The option may have been set for another reason.
 
 
 def conversion_from(source: Source, run: Run) -> conversion.Conversion:
