@@ -22,6 +22,7 @@ from rich.progress import track
 
 import jaxdec
 from configs import (
+    cifar10,
     gpt2_small,
     imagenet_accumulated_adam,
     imagenet_decentlam,
@@ -74,6 +75,10 @@ _FAST = functools.partial(gpt2_small.get_config, "fast")
 _INT2 = {"wire_dtype": "int2", "algorithm.scale_to_nodes": True, "gossip_momentum": 0.95}
 _INT4 = {"wire_dtype": "int4", "algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
 _DELAYED = _INT4 | {"algorithm.delayed": True}
+_BY_HOST = {"mesh.data": 8, "accumulate": 1}
+_FAST_DECENTLAM = functools.partial(imagenet_decentlam.get_config, "fast")
+_EIGHT_HOSTS = "`imagenet_decentlam`, 8 × 8"
+_SUMMED = {"algorithm.name": "allreduce", "topology.lazy": False}
 ROWS = {
     "`gpt2_small`": Row(gpt2_small.get_config, "a100:4x4"),
     "`gpt2_small:fast`": Row(_FAST, "a100:4x4", like="`gpt2_small`"),
@@ -98,6 +103,10 @@ ROWS = {
     "`llama:1b`, 16 hosts, delayed all-reduce in int4": Row(
         llama.get_config, "h100:16x8", _DELAYED | {"nodes": 16}, "`llama:1b`, 16 hosts, int2"
     ),
+    "`llama:7b`": Row(functools.partial(llama.get_config, "7b"), "h100:4x8"),
+    "`cifar10:resnet20`": Row(functools.partial(cifar10.get_config, "resnet20"), "a100:1x8"),
+    "`cifar10:vgg16`": Row(functools.partial(cifar10.get_config, "vgg16"), "a100:1x8"),
+    "`imagenet_decentlam`, 1 × 8": Row(imagenet_decentlam.get_config, "a100:1x8"),
     "`imagenet_decentlam`, atc": Row(imagenet_decentlam.get_config, "a100:8x1"),
     "`imagenet_decentlam`, awc": Row(
         imagenet_decentlam.get_config,
@@ -105,10 +114,31 @@ ROWS = {
         {"algorithm.order": "awc"},
         "`imagenet_decentlam`, atc",
     ),
+    _EIGHT_HOSTS: Row(imagenet_decentlam.get_config, "a100:8x8", _BY_HOST),
+    "`imagenet_decentlam:fast`": Row(_FAST_DECENTLAM, "a100:8x8", like=_EIGHT_HOSTS),
+    "`imagenet_decentlam:fast`, bfloat16": Row(
+        _FAST_DECENTLAM, "a100:8x8", {"wire_dtype": "bfloat16"}, _EIGHT_HOSTS
+    ),
+    "`imagenet_decentlam:fast`, awc": Row(
+        _FAST_DECENTLAM, "a100:8x8", {"algorithm.order": "awc"}, _EIGHT_HOSTS
+    ),
+    "`imagenet_decentlam:fast`, all-reduce in int4": Row(
+        _FAST_DECENTLAM, "a100:8x8", _SUMMED, _EIGHT_HOSTS
+    ),
+    "`imagenet_decentlam:fast`, delayed all-reduce in int4": Row(
+        _FAST_DECENTLAM, "a100:8x8", _SUMMED | {"algorithm.delayed": True}, _EIGHT_HOSTS
+    ),
+    "`imagenet_accumulated_adam`, 4 × 8": Row(imagenet_accumulated_adam.get_config, "a100:4x8"),
     "`imagenet_accumulated_adam`": Row(
         imagenet_accumulated_adam.get_config, "a100:8x4", {"topology.local": 4}
     ),
     "`transformer_wmt14`": Row(transformer_wmt14.get_config, "a100:4x4"),
+    "`transformer_wmt14`, 2 × 4": Row(transformer_wmt14.get_config, "a100:2x4", {"nodes": 8}),
+    "`transformer_wmt14`, 8 × 4": Row(transformer_wmt14.get_config, "a100:8x4", {"nodes": 32}),
+    "`transformer_wmt14`, 16 × 4": Row(transformer_wmt14.get_config, "a100:16x4", {"nodes": 64}),
+    "`transformer_wmt14:big`": Row(
+        functools.partial(transformer_wmt14.get_config, "big"), "a100:4x4"
+    ),
     "`transformer_wmt14:fast`": Row(
         functools.partial(transformer_wmt14.get_config, "fast"), "a100:4x4"
     ),

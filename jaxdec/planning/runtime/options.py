@@ -19,7 +19,8 @@ from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.config import automatic, communication, factories, variants
 from jaxdec.config.completion import changed
 from jaxdec.config.settings import resolve, resolve_mesh, resolve_outer
-from jaxdec.config.validate import check_references, instability, outer_instability
+from jaxdec.config.stable_graphs import instability, outer_instability
+from jaxdec.config.validate import check_references
 from jaxdec.distributed import engine_table
 from jaxdec.engines.asynchronous import averaging_rate
 from jaxdec.engines.peers import kinds
