@@ -98,9 +98,10 @@ test-ci test-all: install-all
 test-release: export CI := true
 test-release: export PATH := $(PATH):/usr/sbin:/sbin
 test-release: ON_OLDEST := (oldest or not (slow or hosts)) and not (quick or weekly or cuda or torch)
-test-release: $(BIN)/.keras $(OLDEST)/bin/.dev
+test-release: $(BIN)/.keras $(VENV)/cuda/.installed $(OLDEST)/bin/.dev
 	@failed=0; \
-	$(VENV)/$(PYTEST) $(PARALLEL) -m release || failed=1; \
+	$(VENV)/$(PYTEST) $(PARALLEL) -m "release and not cuda" || failed=1; \
+	PYTHONPATH=$(abspath $(VENV)/cuda) $(VENV)/$(PYTEST) $(PARALLEL) -m "release and cuda" tests/cuda || failed=1; \
 	$(OLDEST)/$(PYTEST) $(PARALLEL) -m "(release and torch) or ($(ON_OLDEST))" || failed=1; \
 	$(SUBMAKE) test-maxtext || failed=1; \
 	.ci/with-emulator test-gpu-release || failed=1; \

@@ -36,6 +36,7 @@ if ON_GPUS:
 import jax
 import pytest
 
+from jaxdec import console
 from tests.support import gpus, marks, pacing, runs, seeds
 
 # XLA's older emitters compile twice as fast. Newer versions abort on this flag, so try it first.
@@ -62,6 +63,7 @@ os.environ["HF_ASSETS_CACHE"] = str(ROOT / ".pytest_cache" / "assets")  # For qu
 os.environ["XDG_STATE_HOME"] = str(ROOT / ".pytest_cache" / "state")  # For trusted config files.
 # A command may read an entry that another is still writing, and some tests compare its stderr.
 os.environ["PYTHONWARNINGS"] = "ignore:Error reading persistent compilation cache entry"
+console.SLOW_SECONDS = 1e6  # Otherwise the output of a run would depend on the machine's load.
 
 collect_ignore = [
     "tests/startup",  # It is for the programs that tests start.

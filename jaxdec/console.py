@@ -49,6 +49,7 @@ def if_slow(say: Callable[[str], None], line: str) -> Iterator[None]:
         yield
     finally:
         timer.cancel()
+        timer.join()
 
 
 class ProgressBar:

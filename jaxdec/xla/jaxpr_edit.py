@@ -78,7 +78,7 @@ class Evaluation:
 
     def __init__(self, jaxpr: core.Jaxpr, consts: Sequence[Any], arguments: Sequence[Any]):
         self._jaxpr, self._done = jaxpr, set[int]()
-        self.values = dict(zip(jaxpr.constvars, consts, strict=True))
+        self.values: dict[Any, Any] = dict(zip(jaxpr.constvars, consts, strict=True))
         self.values |= zip(jaxpr.invars, arguments, strict=True)
 
     def run(self, equations: Sequence[core.JaxprEqn]) -> None:

@@ -111,7 +111,11 @@ def test_tasks_of_srun_do_not_train_alone_side_by_side(tmp_path):
     )
     assert done.returncode == 2
     assert "config.engine='async' needs mpirun, but another launcher started these 4" in done.stderr
-    assert "use mpirun -n 4 --bind-to none jaxdec train ..., or --processes=1" in done.stderr
+    assert "mpirun --with-ft ulfm --bind-to none -n 4 jaxdec train ..." in done.stderr
+    advised = re.search(r"from jaxdec (launch [^,]*),", done.stderr)[1].split()
+    job_file = subprocess.check_output([sys.executable, "-m", "jaxdec", *advised], text=True)
+    assert "--ntasks-per-node=4" in job_file
+    assert "--print=mpirun" in job_file
     assert done.stderr.count("\n") == 1
     assert not (tmp_path / "run").exists()
 

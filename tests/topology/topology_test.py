@@ -218,7 +218,7 @@ def test_topologies_are_immutable_and_hashable():
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: topologies.ring(2), "n=2 must be at least 3"),
+        (lambda: topologies.ring(1), "n=1 must be at least 2"),
         (lambda: topologies.hypercube(6), "for any n use base_k"),
         (lambda: topologies.one_peer_exponential(6, symmetric=True), "use base_k"),
         (lambda: topologies.one_peer_ring(5), "n=5 must be even"),

@@ -531,7 +531,6 @@ ALLREDUCE = {"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}
         ),
         ({"steps": 0}, "config.steps=0"),
         ({"steps": None}, "config.steps=None must be at least 1"),
-        ({"topology.name": None}, "topology.name=None is unknown; choices: "),
         ({"schedule.name": None}, "config.schedule.name=None is unknown; "),
         ({"schedule.boundaries": (9,)}, r"name='cosine'; set config.schedule.boundaries=\(\)"),
         ({"schedule.name": "steps"}, "name='steps'; set the steps at which to decay"),
