@@ -28,6 +28,11 @@ def silenced(enabled: bool = True) -> Iterator[None]:
         _IS_SILENCED.reset(token)
 
 
+def is_silenced() -> bool:
+    """Returns whether the caller is inside `silenced`."""
+    return _IS_SILENCED.get()
+
+
 class _Silent(Console):
     def print(self, *objects: Any, **options: Any) -> None:
         """Does nothing. Laying out a line would take longer than a small model's step."""
@@ -35,7 +40,7 @@ class _Silent(Console):
 
 def screen(*, quiet: bool = False) -> Console:
     """Returns a console that prints text literally, without interpreting markup or emoji codes."""
-    if _IS_SILENCED.get():  # Not `quiet`, which also tells a process to write no files.
+    if is_silenced():  # Not `quiet`, which also tells a process to write no files.
         return _Silent(file=io.StringIO(), quiet=quiet, markup=False, force_jupyter=False)
     return Console(quiet=quiet, markup=False, emoji=False, highlight=False)
 

@@ -12,6 +12,7 @@ import functools
 import json
 import pathlib
 from collections.abc import Callable, Iterable
+from statistics import fmean
 from typing import Any
 
 import jax
@@ -69,6 +70,7 @@ class Row:
     target: str
     fields: dict[str, Any] = dataclasses.field(default_factory=dict)
     like: str | None = None
+    has_unequal_rounds: bool = False
 
 
 _FAST = functools.partial(gpt2_small.get_config, "fast")
@@ -133,7 +135,9 @@ ROWS = {
         imagenet_accumulated_adam.get_config, "a100:8x4", {"topology.local": 4}
     ),
     "`transformer_wmt14`": Row(transformer_wmt14.get_config, "a100:4x4"),
-    "`transformer_wmt14`, 2 × 4": Row(transformer_wmt14.get_config, "a100:2x4", {"nodes": 8}),
+    "`transformer_wmt14`, 2 × 4": Row(
+        transformer_wmt14.get_config, "a100:2x4", {"nodes": 8}, has_unequal_rounds=True
+    ),
     "`transformer_wmt14`, 8 × 4": Row(transformer_wmt14.get_config, "a100:8x4", {"nodes": 32}),
     "`transformer_wmt14`, 16 × 4": Row(transformer_wmt14.get_config, "a100:16x4", {"nodes": 64}),
     "`transformer_wmt14:big`": Row(
@@ -188,33 +192,36 @@ class Case:
 
 
 def measure(model: str, method: str) -> dict[str, Any]:
-    """Audits the first round of a case's graph."""
+    """Audits the first round of a case's graph, or averages all rounds if they are unequal."""
     case, is_small = Case(model, method), model in WORKSTATIONS
     target = targets.find(f"cuda:{case.row.target}")
     run = case.run(target)
     line = dataclasses.asdict(case) | {"jax": jax.__version__}
     if method == "plain JAX":
-        step = analyze(
-            plain.lower(run), run.program.placement.mesh, target, peak_seconds(run.program, target)
-        )
+        mesh, seconds = run.program.placement.mesh, peak_seconds(run.program, target)
+        steps = [analyze(plain.lower(run), mesh, target, seconds)]
     else:
-        found = audit_run(run, target, run.program.phases[:1], all_stages=is_small)
-        [step], [line["least_host_bytes"]] = found.phases.values(), found.least_host_bytes.values()
+        phases = run.program.phases if case.row.has_unequal_rounds else run.program.phases[:1]
+        found = audit_run(run, target, phases, all_stages=is_small)
+        steps = list(found.phases.values())
+        line["least_host_bytes"] = fmean(found.least_host_bytes.values())
         if found.memory:
             line["peaks"] = found.memory.peaks
-    schedule, compute = step.schedule, step.prediction.compute_s
+
+    def seconds_on(chip: targets.Chip) -> float:
+        return fmean(predict(x.schedule, chip, x.prediction.compute_s).step_s for x in steps)
+
     chips = {x: target.chip.leaving_at(x * 1e9 / 8) for x in (OFFICE_GBITS if is_small else GBITS)}
     if is_small:
-        instant = dataclasses.replace(chips[10], link_rate=np.inf)
-        line["step_without_pcie_s"] = predict(schedule, instant, compute).step_s
+        line["step_without_pcie_s"] = seconds_on(dataclasses.replace(chips[10], link_rate=np.inf))
     if method == "gossip":
-        line["overlap"] = schedule.share_in_flight(schedule.gossip)
+        line["overlap"] = fmean(x.schedule.share_in_flight(x.schedule.gossip) for x in steps)
         line["planned_host_bytes"] = planned_bytes(case.config(), run, target)
     return line | {
-        "host_bytes": schedule.host_bytes,
-        "peak_memory_bytes": step.peak_memory,
-        "compute_s": compute,
-        "step_s": {x: predict(schedule, chip, compute).step_s for x, chip in chips.items()},
+        "host_bytes": fmean(x.schedule.host_bytes for x in steps),
+        "peak_memory_bytes": max(x.peak_memory for x in steps),
+        "compute_s": fmean(x.prediction.compute_s for x in steps),
+        "step_s": {x: seconds_on(chip) for x, chip in chips.items()},
     }
 
 
@@ -246,8 +253,9 @@ def tables() -> dict[str, str]:
     for model in ROWS:
         lines = [found[case] for case in cases(model)]
         ms = np.array([[1e3 * line["step_s"][str(x)] for x in SHOWN] for line in lines])
+        digits = int(ms.min() < 3)
         speedup = ms[1:].min(axis=0) / ms[0]
-        steps.append([model, *(_joined(row, 0) for row in ms), _joined(speedup, 2)])
+        steps.append([model, *(_joined(row, digits) for row in ms), _joined(speedup, 2)])
         traffic.append(
             [
                 model,

@@ -62,7 +62,7 @@ def to_json(config: ConfigDict) -> Fields:
     Raises:
       OSError: A file that the config refers to cannot be read.
     """
-    fields = json.loads(config.to_json())
+    fields = json.loads(factories.with_graph(config).to_json())
     own = sorted(dotted(fields).keys() - default_fields().keys())
     values = dotted(config.to_dict())
     tuples = [name for name in own if isinstance(values.get(name), tuple)]

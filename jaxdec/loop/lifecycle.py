@@ -13,7 +13,7 @@ from jaxdec import storage
 from jaxdec.algorithms import scaling
 from jaxdec.config import factories, ignored, stable_graphs
 from jaxdec.config.settings import Settings
-from jaxdec.console import screen
+from jaxdec.console import is_silenced, screen
 from jaxdec.errors import ConfigError, warn, warn_on_failure
 from jaxdec.loop import divergence, idle_devices, introduction, messages, tuning_checks
 from jaxdec.loop.data_order import DataOrder
@@ -59,8 +59,9 @@ def start_run(
 
     @functools.cache
     def introduce() -> None:
-        for line in _introduction(store.run, store.folder):
-            console.print(line, soft_wrap=True)
+        if not is_silenced():  # Counting the traffic may trace the optimizer.
+            for line in _introduction(store.run, store.folder):
+                console.print(line, soft_wrap=True)
         check_memory()
 
     with store.open(introduce) as is_finished:

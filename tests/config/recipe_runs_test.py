@@ -62,6 +62,8 @@ def _small(config):
         fields |= {"data.pack": 4}
     if config.data.vocabulary:
         fields |= {"data.vocabulary": 64}
+    if config.mesh.data > 4:
+        fields |= {"mesh.data": 2}
     if config.model.kv_heads:
         fields |= {"model.kv_heads": 1, "model.mlp": 16, "mesh.model": 2}
     if config.topology.name == "ring":

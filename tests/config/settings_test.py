@@ -19,17 +19,18 @@ def test_a_run_builds_its_topology_mesh_and_partition_once(monkeypatch):
     ]:
         spies.append(mock.Mock(wraps=getattr(module, name)))
         monkeypatch.setattr(module, name, spies[-1])
-    jaxdec.fit(np.ones(2, "f"), lambda w, x: (x @ w).mean(), train=np.ones((128, 2), "f"), steps=1)
+    train, config = np.ones((128, 2), "f"), jaxdec.default_config()
+    config.topology.name = "ring"  # Choosing a graph would build the candidates too.
+    jaxdec.fit(np.ones(2, "f"), lambda w, x: (x @ w).mean(), train=train, steps=1, topology="ring")
     assert [spy.call_count for spy in spies] == [1, 1, 1]
-    build(jaxdec.default_config(), abstract=True).program.train_step()
+    build(config, abstract=True).program.train_step()
     assert [spy.call_count for spy in spies] == [2, 2, 2]
 
 
 def test_the_keywords_of_fit_have_the_defaults_of_the_config():
     config = jaxdec.default_config().to_dict()
-    config |= {"topology": config["topology"]["name"]}
     parameters = inspect.signature(jaxdec.fit).parameters
     defaults = {name: each.default for name, each in parameters.items() if name in config}
     defaults = {name: x for name, x in defaults.items() if x is not None and name != "model"}
-    assert defaults.keys() >= {"topology", "eval_every", "batch_size"}
+    assert defaults.keys() >= {"eval_every", "batch_size"}
     assert defaults == {name: config[name] for name in defaults}

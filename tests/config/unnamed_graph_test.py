@@ -116,7 +116,7 @@ FAILING = {"drop_probability": 0.02, "redraw": "step"}
     ],
 )
 def test_graphs_that_are_redrawn_are_checked_too(fields, is_stable):
-    config = configured()
+    config = configured(lift="simulate")
     config.update(fields)
     if is_stable:
         assert validate.validate(config, abstract=True)[0].graphs is not None

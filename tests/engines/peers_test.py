@@ -746,7 +746,7 @@ def test_launched_peers_with_private_classes_learn_them_all(hub, tmp_path):
     [
         (dict(local_steps=None), "set config.local_steps"),
         (dict(outer="noloco"), "use 'nesterov', 'local_sgd', 'diloco' or 'sparseloco'"),
-        (dict(outer="diloco"), "use the topology 'complete'"),
+        (dict(outer="diloco", topology="one_peer_exponential"), "use the topology 'complete'"),
         (dict(weights="equal"), "outer.weights='equal' with config.outer.name='nesterov'"),
         (dict(join_warmup_steps=-1), "outer.join_warmup_steps=-1 must be 0 or more"),
         (dict(checkpoint_minutes=0.0), "outer.checkpoint_minutes=0.0 must be positive"),

@@ -80,7 +80,7 @@ def test_nodes_that_only_fit_in_turn_are_told_so(lift, card, tmp_path):
     card.memory = 2 * card.peak
     with pytest.raises(ConfigError, match=r"a step needs .* vmapped=False"):
         fit(lift=lift, nodes=64, workdir=tmp_path / "run")
-    assert not (tmp_path / "run").exists()
+    fit(lift=lift, nodes=64, vmapped=False, workdir=tmp_path / "run")  # The workdir is still free.
 
 
 @pytest.mark.slow
