@@ -7,7 +7,8 @@ Expect: not run here.
 Hardware: one accelerator, which simulates the nodes, or 8.
 
 The hyperparameters follow common single-device practice: a learning rate of 0.1 per 128 images and
-weight decay 1e-4 for ResNet-20, and 0.05 and 5e-4 for VGG-16.
+weight decay 1e-4 for ResNet-20, and 0.05 and 5e-4 for VGG-16. On 8 GPUs of one host, gossip is
+predicted to be no faster than all-reduce (experiments/overlap).
 """
 
 from ml_collections import ConfigDict

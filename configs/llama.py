@@ -8,6 +8,9 @@ Expect: not run here. The hyperparameters are common choices for such models, an
 Hardware: 4 hosts with eight 80 GB GPUs each. Each host is one node, and shards its model.
 
 Both sizes use RMSNorm, rotary embeddings, SwiGLU, grouped-query attention and untied embeddings.
+
+Gossip in float32 is predicted to lose to all-reduce in bfloat16 at 25 Gbit/s and below. There, add
+--config.wire_dtype=bfloat16, or see the settings for int2 in experiments/overlap.
 """
 
 from ml_collections import ConfigDict
