@@ -59,6 +59,7 @@ def rarely(gossip):
             {
                 "lift": "mesh",
                 "optimizer": "decentlam",
+                "topology": "one_peer_exponential",
                 "wire_dtype": "int8",
                 "allow_unstable": True,
             },
