@@ -8,7 +8,8 @@ from tests.support.cuda_steps import as_in_training, overlap  # noqa: F401
 
 pytestmark = [pytest.mark.cuda, pytest.mark.release]
 
-PUBLISHED = {case: line for case, line in study.results().items() if line.get("overlap")}
+# The other rows are baselines, or do not hide their transfers.
+PUBLISHED = {case: line for case, line in study.results().items() if line.get("overlap", 0) > 0.5}
 
 
 @pytest.mark.weekly(reason="repeats overlap_test.py and launches_test.py for the recipes' layouts")
