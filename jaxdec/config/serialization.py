@@ -147,7 +147,7 @@ def read(saved: Fields, folder: storage.Path | None = None) -> Fields:
 
 def fields_of(config: ConfigDict) -> Fields:
     """Returns a config as a nested dict of JSON values, for comparison with a saved config."""
-    fields = dotted(json.loads(config.to_json()))
+    fields = dotted(json.loads(factories.with_graph(config).to_json()))
     return unflatten_dict(default_fields() | fields | _UNSET, sep=".")
 
 

@@ -39,7 +39,7 @@ from rich.console import Console
 from rich.table import Table
 
 from jaxdec import storage
-from jaxdec.config import communication, factories, ignored, serialization, variants
+from jaxdec.config import communication, ignored, serialization, variants
 from jaxdec.config.completion import completed
 from jaxdec.config.defaults import default_config
 from jaxdec.console import screen
@@ -342,8 +342,7 @@ def _description(program: Program, config: ConfigDict) -> Iterator[str]:
     backend = " ".join(jax.devices()[0].client.platform_version.split())
     yield f"backend: {backend}; XLA_FLAGS={os.environ.get('XLA_FLAGS', '')}"
     ours, defaults = (
-        flatten_dict(serialization.fields_of(factories.with_graph(each)), sep=".")
-        for each in (config, default_config())
+        flatten_dict(serialization.fields_of(each), sep=".") for each in (config, default_config())
     )
     changed = (name for name in ours if ours[name] != defaults.get(name) and name != "task.source")
     yield "config: " + " ".join(f"{name}={ours[name]}" for name in changed)
