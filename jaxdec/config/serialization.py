@@ -62,12 +62,17 @@ def to_json(config: ConfigDict) -> Fields:
     Raises:
       OSError: A file that the config refers to cannot be read.
     """
-    fields = json.loads(factories.with_graph(config).to_json())
+    fields = _as_json(config)
     own = sorted(dotted(fields).keys() - default_fields().keys())
     values = dotted(config.to_dict())
     tuples = [name for name in own if isinstance(values.get(name), tuple)]
     record = {"format": FORMAT, "version": jaxdec.__version__, "own_fields": own, "tuples": tuples}
     return fields | _NOT_SAVED | {RECORD: record | {"files": digests(fields)}}
+
+
+def _as_json(config: ConfigDict) -> Fields:
+    """Returns a config's fields as JSON values, with the graph that it selects."""
+    return json.loads(factories.with_graph(config).to_json())
 
 
 def to_config(saved: Fields, folder: storage.Path | None = None) -> ConfigDict:
@@ -147,13 +152,13 @@ def read(saved: Fields, folder: storage.Path | None = None) -> Fields:
 
 def fields_of(config: ConfigDict) -> Fields:
     """Returns a config as a nested dict of JSON values, for comparison with a saved config."""
-    fields = dotted(json.loads(factories.with_graph(config).to_json()))
+    fields = dotted(_as_json(config))
     return unflatten_dict(default_fields() | fields | _UNSET, sep=".")
 
 
 def identity(config: ConfigDict) -> Fields:
     """Returns the config fields that identify a run, in a form that an upgrade does not change."""
-    fields = dotted(json.loads(factories.with_graph(config).to_json())) | _UNSET
+    fields = dotted(_as_json(config)) | _UNSET
     own = {name: fields.pop(f"task.{name}") for name in ("file", "source")}
     fields["task.file"] = task.label(own)
     return unflatten_dict(migration.without_later_fields(fields, config), sep=".")
