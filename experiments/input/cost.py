@@ -21,6 +21,7 @@ from experiments.input.run import FOLDER, photographs, write
 from jaxdec import data
 from jaxdec.data.dataset import StepsPlan
 from jaxdec.data.vision import imagenet, images, record_writer, records
+from jaxdec.data.vision.stored_images import SIZE, StoredImages
 
 RESULTS = "cost.jsonl"
 IMAGES = 1024
@@ -59,7 +60,7 @@ def cpu_seconds(f: Callable[..., object], *arguments: Any) -> float:
     return time.process_time() - began
 
 
-def shares(examples: imagenet.Photographs, seed: int) -> list[float]:
+def shares(examples: StoredImages, seed: int) -> list[float]:
     """Returns the CPU seconds of each worker's rows of a batch. The workers take turns."""
     parts = data.split("iid", examples.groups, NODES, seed)
     plan = StepsPlan([data.NodeBatches(examples, parts, BATCH // NODES, seed, steps=1)], 0)
@@ -96,7 +97,7 @@ def rates(folder: pathlib.Path, crop: int, seed: int) -> dict[str, float]:
     return {reader: IMAGES / x for reader, x in seconds.items()}
 
 
-def training_images(folder: pathlib.Path, crop: int = imagenet.SIZE) -> imagenet.Photographs:
+def training_images(folder: pathlib.Path, crop: int = SIZE) -> StoredImages:
     return imagenet.load(folder, crop=crop).train.pixels  # type: ignore[attr-defined]
 
 

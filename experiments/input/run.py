@@ -18,6 +18,7 @@ from jaxdec import data
 from jaxdec.data import prefetch
 from jaxdec.data.dataset import StepsPlan
 from jaxdec.data.vision import imagenet
+from jaxdec.data.vision.stored_images import SIZE, Crop, StoredImages
 from jaxdec.run.build import build
 
 FOLDER = pathlib.Path(__file__).parent
@@ -79,9 +80,9 @@ def measure(workers: str, folder: str) -> dict[str, float]:
 def held(batch_size: int) -> dict[str, float]:
     """Returns the bytes of a batch of the recipe, and the most that prefetching holds."""
     labels = np.zeros(8, np.int32)
-    examples = imagenet.Photographs(None, labels, augment=True)  # type: ignore[arg-type]
+    examples = StoredImages(None, Crop(), True, labels=labels).pixels  # type: ignore[arg-type]
     batches = data.NodeBatches(examples, np.arange(8)[:, None], batch_size // 8, 0, steps=1000)
-    image_bytes = imagenet.SIZE**2 * 3 + labels.itemsize
+    image_bytes = SIZE**2 * 3 + labels.itemsize
     plan = StepsPlan([batches], 0)
     layout = prefetch.choose_layout(plan, image_bytes, prefetch.Budget(LARGE_HOST))
     return {"batch": batch_size * image_bytes, "held": layout.bytes}

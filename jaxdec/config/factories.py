@@ -29,7 +29,6 @@ from jaxdec.data.chats import conversations, packing
 from jaxdec.data.parallel_text.translation import PairsDataset
 from jaxdec.data.sources import UserData
 from jaxdec.data.text import token_files
-from jaxdec.data.vision import imagenet
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip.gossip import FEW_BITS
@@ -239,7 +238,7 @@ def _load(name: str, data_dir: str | None, is_synthetic: bool, **fields: Any) ->
 def make_dataset(config: ConfigDict, *, abstract: bool = False) -> data.Dataset:
     """Loads the config's dataset, or only its shapes and sizes if `abstract` is true.
 
-    ImageNet's images are uint8, and the loss of `tasks.builtin` standardizes them.
+    Cropped images are uint8, and the loss of `tasks.builtin` standardizes them.
     """
     fields = config.data.to_dict()
     name, folder = fields.pop("name"), fields.pop("data_dir")
@@ -267,7 +266,7 @@ def make_dataset(config: ConfigDict, *, abstract: bool = False) -> data.Dataset:
             dataset = data.outline(name, folder, **given)
         else:
             dataset = _load(name, folder, is_synthetic, **given)
-        if name == imagenet.NAME:  # A quarter of the bytes then travel to the device.
+        if dataset.is_cropped:  # A quarter of the bytes then travel to the device.
             splits: Any = dataset
             dataset = dataclasses.replace(
                 dataset, train=splits.train.pixels, test=splits.test.pixels
@@ -293,18 +292,25 @@ def make_model(config: ConfigDict, dataset: data.Dataset, *, abstract: bool = Fa
         model = _open_pretrained(config, dataset, abstract)
         return jax.eval_shape(lambda model: model, model) if abstract else model
 
-    def initialized() -> nnx.Module:
-        rngs = nnx.Rngs(config.seed)
-        return models.by_name(name, dataset.input_shape, dataset.classes, rngs=rngs, **fields)
+    def initialized(shape: tuple[int, ...] = dataset.input_shape) -> nnx.Module:
+        return models.by_name(name, shape, dataset.classes, rngs=nnx.Rngs(config.seed), **fields)
+
+    def parameter_bytes(shape: tuple[int, ...] = dataset.input_shape) -> int:
+        return tree_bytes(nnx.state(nnx.eval_shape(lambda: initialized(shape)), nnx.Param))
 
     with as_config_error():
+        crop, side = config.data.crop, dataset.input_shape[0]
+        if crop not in (None, side) and parameter_bytes((crop, crop, 3)) != parameter_bytes():
+            raise ConfigError(
+                f"config.data.crop={crop}, but {config.data.name} is evaluated at {side} pixels, "
+                f"and the model {name!r} takes only one size; set it to {side}, or use a ResNet"
+            )
         if abstract:
             return nnx.eval_shape(initialized)
         # An audit, and the initialization of a sharded model, only trace this function.
         if jax.default_backend() == "cpu" and not internals.is_tracing():
-            size = tree_bytes(nnx.state(nnx.eval_shape(initialized), nnx.Param))
             limits.check_host_memory(
-                f"the model {name!r}", size, "set smaller sizes in config.model"
+                f"the model {name!r}", parameter_bytes(), "set smaller sizes in config.model"
             )
         return initialized()
 

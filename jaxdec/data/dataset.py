@@ -45,6 +45,8 @@ class Dataset:
     test: Examples
     input_shape: tuple[int, ...]  # without the batch axis
     classes: int  # the number of classes, or the vocabulary size for text
+    # Whether the images are square crops. The splits then have `pixels`, as `StoredImages` has.
+    is_cropped: bool = dataclasses.field(default=False, kw_only=True)
 
     # A run asks a built-in dataset and a user's data the same questions. See `sources.UserData`.
     is_stream: ClassVar[bool] = False

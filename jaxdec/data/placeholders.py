@@ -21,6 +21,7 @@ class Outline:
     groups: int  # classes, or source files
     shape: tuple[int, ...] = ()  # the image shape, or the default context length for text
     vocabulary: int | None = None  # None for images; 0 means that data.vocabulary sets it
+    is_cropped: bool = False  # See `Dataset`.
 
     def dataset(
         self, context: int | None = None, vocabulary: int | None = None, crop: int | None = None
@@ -38,7 +39,7 @@ class Outline:
             BlankExamples(count, self.groups, each, is_text)
             for count, each in ((self.train, cropped), (self.test, shape))
         )
-        return Dataset(train, test, input_shape=shape, classes=classes)
+        return Dataset(train, test, shape, classes, is_cropped=self.is_cropped)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -87,7 +88,7 @@ OUTLINES: dict[str, Outline | PairsOutline | PackedOutline] = {
     "conversations": PackedOutline(1_000, 50),
     "digits": Outline(1_437, 360, 10, (8, 8)),
     "fashion_mnist": Outline(60_000, 10_000, 10, (28, 28, 1)),
-    "imagenet2012": Outline(1_281_167, 50_000, 1000, (224, 224, 3)),
+    "imagenet2012": Outline(1_281_167, 50_000, 1000, (224, 224, 3), is_cropped=True),
     "python_help": Outline(1_700, 150, 70, (256,), vocabulary=256),
     "stdlib": Outline(40_000, 3_500, 500, (256,), vocabulary=256),
     "synthetic_pairs": PairsOutline(4_096, 128, vocabulary=16, median=6, spread=0.0),

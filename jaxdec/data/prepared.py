@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from jaxdec.errors import DataError, system_errno
 
+SOURCE = "jaxdec_source_path.txt"  # In a prepared folder, the --source that it came from.
 _REMEDIES = {
     errno.EACCES: "ask its owner for permission to read it",
     errno.EAGAIN: "raise the limit of processes (ulimit -u), or lower data.workers",
@@ -50,7 +51,7 @@ def command(name: str, data_dir: pathlib.Path) -> str:
     >>> command("stdlib", pathlib.Path("my data"))
     "jaxdec data prepare stdlib --data_dir='my data'"
     """
-    return f"jaxdec data prepare {name} --data_dir={shlex.quote(str(data_dir))}"
+    return f"jaxdec data prepare {shlex.quote(name)} --data_dir={shlex.quote(str(data_dir))}"
 
 
 def missing(name: str, data_dir: pathlib.Path) -> DataError:
@@ -70,9 +71,12 @@ def damaged(name: str, folder: pathlib.Path, data_dir: pathlib.Path, reason: obj
     if code := system_errno(reason):
         remedy = _REMEDIES.get(code, "check the file system, and try again")
         return DataError(f"data.name={name!r} in {folder} cannot be read ({text}); {remedy}")
+    again = command(name, data_dir)
+    if (folder / SOURCE).exists():
+        again += f" --source={shlex.quote(os.fsdecode((folder / SOURCE).read_bytes()))}"
     return DataError(
         f"data.name={name!r} in {folder} is damaged ({text}); prepare it "
-        f"again: rm -r {shlex.quote(str(folder))} && {command(name, data_dir)}"
+        f"again: rm -r {shlex.quote(str(folder))} && {again}"
     )
 
 

@@ -107,7 +107,7 @@ def _images(outline: Outline, fields: dict[str, Any], rng: np.random.Generator) 
     train, test = split(outline.train, cropped), split(outline.test, outline.shape)
     if cropped != outline.shape:
         train.as_test = split(outline.train, outline.shape)
-    return Dataset(train, test, outline.shape, outline.groups)
+    return Dataset(train, test, outline.shape, outline.groups, is_cropped=outline.is_cropped)
 
 
 class _Text(ArrayExamples):

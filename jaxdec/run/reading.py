@@ -9,7 +9,7 @@ import numpy as np
 
 from jaxdec.data import prefetch
 from jaxdec.data.dataset import in_whole
-from jaxdec.data.vision import imagenet
+from jaxdec.data.vision.stored_images import Crop, StoredImages
 from jaxdec.distributed import launchers
 from jaxdec.xla import per_node
 
@@ -32,10 +32,11 @@ def budget(workers: int | None, shards: tuple[bool, ...] = (True,)) -> prefetch.
 def remedy(train: Any) -> str:
     """Returns what to do if a run waits for the training examples `train`."""
     source, _ = in_whole(train, np.zeros(0, int))
-    if isinstance(source, imagenet.Photographs) and source.max_side is None:
+    decoder = source.decoder if isinstance(source, StoredImages) else None
+    if isinstance(decoder, Crop) and decoder.max_side is None:
         return (
-            "prepare the images in another --data_dir with --max_side=500, which loads up to twice "
-            "as fast, or use more cores or a faster disk"
+            "prepare the image files in another --data_dir with --max_side=500, which loads up to "
+            "twice as fast, or use more cores or a faster disk"
         )
     return (
         "set data.workers to read a dataset in several processes, use more cores or a faster disk, "

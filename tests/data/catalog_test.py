@@ -114,7 +114,6 @@ def test_a_dataset_is_prepared_if_one_of_its_formats_is_array_record(tmp_path):
         (lambda x: None, "is unknown, and not prepared in .*run: jaxdec data prepare pets"),
         (lambda x: write(x / "small"), "has configs; use pets/small"),
         (lambda x: as_tfrecords(write(x)), "format tfrecord.*jaxdec data prepare pets"),
-        (lambda x: write(x, shape=(None, None, 3)), r"shape \(None, None, 3\).*jaxdec.fit"),
         (lambda x: write(x, shape=(5, 6, 3)), r"image 0 of the train split of pets .* 6 × 5"),
         (lambda x: write(x, splits=["train"]), "test or validation with labels, but has train;"),
         (lambda x: write(x, unlabelled=["test"]), "test or validation with labels"),

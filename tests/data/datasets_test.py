@@ -21,6 +21,7 @@ from jaxdec import data
 from jaxdec.data import placeholders
 from jaxdec.data.text import stdlib, token_files, tokens
 from jaxdec.data.vision import fashion_mnist, fashion_mnist_files, imagenet
+from jaxdec.data.vision.stored_images import Crop, StoredImages
 from jaxdec.tools import data as command
 
 PREPARED = sorted(
@@ -243,9 +244,9 @@ def test_imagenet_boxes_and_flips_are_drawn_by_the_generator(photographs):
 
     class Ramps:
         def take(self, indices):
-            return [{"image": buffer.getvalue()} for _ in indices]
+            return [{"image": buffer.getvalue(), "label": 0, "file_name": b"ramp"} for _ in indices]
 
-    examples = imagenet.ImageNetExamples(Ramps(), np.zeros(64, np.int32), augment=True)
+    examples = StoredImages(Ramps(), Crop(), augment=True)
     first, again, other = (
         examples.take(np.arange(64), np.random.default_rng(seed))["inputs"] for seed in (0, 0, 1)
     )

@@ -20,7 +20,16 @@ import jaxdec
 from experiments.input import run as stand_in
 from jaxdec import data
 from jaxdec.config import serialization
-from jaxdec.data.vision import cifar10, imagenet, imagenet_files, images, record_writer, records
+from jaxdec.data.vision import (
+    cifar10,
+    class_folders,
+    folder_datasets,
+    imagenet,
+    imagenet_files,
+    images,
+    record_writer,
+    records,
+)
 from jaxdec.run import reading
 from jaxdec.run.tasks.builtin import make_task
 from jaxdec.tools import data as command
@@ -173,12 +182,12 @@ def test_one_pass_names_all_unreadable_images_and_the_next_checks_only_those(fol
     bad[-1].symlink_to("nowhere")
     with pytest.raises(data.DataError, match=f"{bad[0].name}.* and 2 more"):
         imagenet.prepare(tmp_path, folders)
-    notes = tmp_path / imagenet.CHECKED
+    notes = folder_datasets.notes_of(imagenet.NAME, tmp_path)
     assert (notes / "unreadable.txt").read_text().split() == list(map(str, bad))
     for path, content in contents.items():
         path.write_bytes(content)
     with mock.patch.object(Image, "open", wraps=Image.open) as opened:
-        imagenet_files.check(imagenet_files.find(folders), notes)
+        class_folders.check(imagenet_files.find(folders), notes)
     assert opened.call_count == len(bad)
     imagenet.prepare(tmp_path, folders)
     assert len(imagenet.load(tmp_path).train.take(np.arange(12))["inputs"]) == 12
@@ -242,7 +251,7 @@ def test_the_dataset_records_max_side(shrunk, folders, capsys):
     configs = [{"data": {"name": imagenet.NAME, "data_dir": x}} for x in shrunk]
     before = serialization.digests(configs[1])
     assert before != serialization.digests(configs[0])
-    assert imagenet.SHRUNK in [x.name for x in serialization.files(configs[1])["data.name"]]
+    assert folder_datasets.SHRUNK in [x.name for x in serialization.files(configs[1])["data.name"]]
     command.prepare(imagenet.NAME, shrunk[1], folders, max_side=60)
     command.prepare(imagenet.NAME, shrunk[1], folders)
     assert "was prepared with --max_side=60" in capsys.readouterr().err
@@ -266,7 +275,7 @@ def test_only_that_dataset_gets_the_fast_resizer_and_says_if_it_is_missing(shrun
     assert "Pillow" not in splits[1].report
     monkeypatch.setattr(images, "has_fast_resizer", lambda: False)
     assert list(map(np.array_equal, with_resizer, crops())) == [True, False]
-    assert ["cykooz.resizer" in x.report for x in splits] == [False, True]
+    assert ["cykooz.resizer" in imagenet.load(x).train.report for x in shrunk] == [False, True]
 
 
 KILLED = """

@@ -26,7 +26,8 @@ from jaxdec.config import factories
 from jaxdec.data import indexed, prefetch, sources
 from jaxdec.data.dataset import StepsPlan
 from jaxdec.data.prefetch import Budget
-from jaxdec.data.vision import imagenet, images
+from jaxdec.data.vision import images
+from jaxdec.data.vision.stored_images import Crop, StoredImages
 from jaxdec.errors import ConfigError
 from jaxdec.run import reading
 from jaxdec.run.tasks.builtin import make_task
@@ -42,9 +43,9 @@ def photographs(count=23):
     for _ in range(count):
         pixels = rng.integers(256, size=(*rng.integers(8, 60, 2), 3), dtype=np.uint8)
         Image.fromarray(pixels).save(file := io.BytesIO(), "JPEG")
-        encoded.append({"image": file.getvalue()})
-    records = types.SimpleNamespace(take=lambda indices: [encoded[i] for i in indices])
-    return imagenet.Photographs(records, np.arange(count), augment=True, size=8)
+        encoded.append({"image": file.getvalue(), "label": len(encoded)})
+    records = types.SimpleNamespace(take=lambda indices: [encoded[i] for i in indices], place="")
+    return StoredImages(records, Crop(8), augment=True, labels=np.arange(count)).pixels
 
 
 def batches_of(examples, nodes=2, rows=5, steps=7):
@@ -249,7 +250,7 @@ def test_imagenet_stays_uint8_until_the_loss(abstract):
     seen = []
     loss = make_task(config, dataset, lazy=True).loss
     loss(lambda x: seen.append(x) or x[:, 0, 0], jax.device_put(batch), None, False)
-    expected = images.standardize(batch["inputs"], imagenet.MEAN, imagenet.DEVIATION)
+    expected = images.standardize(batch["inputs"], (0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
     np.testing.assert_allclose(seen[0], expected, atol=1e-6, strict=True)
 
 

@@ -5,6 +5,7 @@ The data comes from its archive, or TensorFlow Datasets (TFDS) downloads it.
 Source: Krizhevsky, "Learning multiple layers of features from tiny images", 2009.
 """
 
+import functools
 import hashlib
 import io
 import pathlib
@@ -35,15 +36,16 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
     if existing := records.usable("cifar10", data_dir):
         record_writer.check_source(existing, source, lambda: digest)
     else:
-        _write(data_dir.expanduser() / records.OURS / "cifar10" / "3.0.2", rows, digest)
+        _write(data_dir.expanduser() / records.OURS / "cifar10" / "3.0.2", source, rows, digest)
 
 
-def _write(folder: pathlib.Path, rows: dict[str, np.ndarray], digest: str) -> None:
+def _write(
+    folder: pathlib.Path, source: pathlib.Path, rows: dict[str, np.ndarray], digest: str
+) -> None:
     import tensorflow_datasets as tfds
     from PIL import Image
 
-    def read(key: tuple[str, int]) -> dict[str, Any]:
-        split, index = key
+    def read(split: str, index: int) -> dict[str, Any]:
         row = rows[split][index]
         png = io.BytesIO()
         Image.fromarray(row[1:].reshape(3, 32, 32).transpose(1, 2, 0)).save(png, "PNG")
@@ -54,10 +56,11 @@ def _write(folder: pathlib.Path, rows: dict[str, np.ndarray], digest: str) -> No
         "image": tfds.features.Image(shape=(32, 32, 3)),
         "label": tfds.features.ClassLabel(num_classes=10),
     }
-    keys = {split: [(split, index) for index in range(len(rows[split]))] for split in rows}
-    for each in keys.values():
-        each.sort(key=lambda key: record_writer.position(*key))
-    record_writer.write(folder, features, keys, read, digest)
+    orders = {
+        split: sorted(range(len(rows[split])), key=functools.partial(record_writer.position, split))
+        for split in rows
+    }
+    record_writer.write(folder, features, orders, read, source, digest)
 
 
 def splits(data_dir: pathlib.Path) -> list[prepared.Split] | None:

@@ -16,7 +16,7 @@ from jaxdec.errors import DataError
 
 with epy.lazy_imports():
     import cykooz_resizer
-    from PIL import Image
+    from PIL import ExifTags, Image, ImageOps
 
 Augment = Callable[[np.ndarray, np.random.Generator], np.ndarray]
 Box = tuple[float, float, float, float]  # left, upper, right, lower
@@ -151,6 +151,22 @@ def shrunk(encoded: bytes, max_side: int) -> bytes:
     return file.getvalue()
 
 
+def upright(encoded: bytes) -> bytes:
+    """Returns an image as it is, or as a new JPEG if a camera has noted that it must be turned."""
+    image = Image.open(io.BytesIO(encoded))
+    if image.getexif().get(ExifTags.Base.Orientation, 1) == 1:
+        return encoded
+    turned = _converted(ImageOps.exif_transpose(image), "RGB")
+    turned.save(file := io.BytesIO(), "JPEG", quality=95)
+    return file.getvalue()
+
+
+def sides(encoded: bytes) -> tuple[int, int]:
+    """Returns the height and width of an image, without decoding it."""
+    width, height = jpeg.size(encoded) or Image.open(io.BytesIO(encoded)).size
+    return height, width
+
+
 def cropped(image: "Image.Image", box: Box, size: int) -> np.ndarray:
     """Crops an image to `box` and resizes it to uint8 [size, size, 3]."""
     return np.asarray(image.resize((size, size), Image.Resampling.BILINEAR, box=box))
@@ -161,7 +177,7 @@ def random_crop(encoded: bytes, size: int, rng: np.random.Generator, is_fast: bo
 
     The pixels are those of `cropped`. With `is_fast`, they may be rounded differently.
     """
-    width, height = jpeg.size(encoded) or Image.open(io.BytesIO(encoded)).size
+    height, width = sides(encoded)
     box = left, upper, right, lower = inception_box(height, width, rng)
     is_fast = is_fast and has_fast_resizer()
     # Pillow resizes a tall image vertically first, so it would round a part of it differently.

@@ -21,7 +21,8 @@ from jaxdec.errors import DataError
 # The subfolder of data_dir in which we prepare datasets of the TFDS catalog. TFDS would give any
 # program whatever is in DATA_DIR/NAME, even a subset, or a format that `tfds.load` cannot read.
 OURS = "jaxdec_tfds"
-_FORMAT = "array_record"
+FORMAT = "array_record"
+INFO = "dataset_info.json"
 _READERS = 3  # Threads per call, which hide the latency of a disk. TFDS would start one per shard.
 _CHUNK = 256  # Records that a pass over the split reads at a time.
 
@@ -41,17 +42,19 @@ def newest(tfds_name: str, data_dir: pathlib.Path) -> pathlib.Path | None:
 def usable(tfds_name: str, data_dir: pathlib.Path) -> pathlib.Path | None:
     """Like `newest`, but None if the dataset is not in ArrayRecord format."""
     folder = newest(tfds_name, data_dir)
-    return folder if folder and _has_array_records(_builder(tfds_name, folder, data_dir)) else None
+    return (
+        folder if folder and _has_array_records(builder_at(tfds_name, folder, data_dir)) else None
+    )
 
 
 def _has_array_records(builder: Any) -> bool:
-    return any(each.value == _FORMAT for each in builder.info.available_file_formats())
+    return any(each.value == FORMAT for each in builder.info.available_file_formats())
 
 
 def _versions(folder: pathlib.Path) -> dict[tuple[int, ...], pathlib.Path]:
     return {
         tuple(map(int, path.parent.name.split("."))): path.parent
-        for path in folder.glob("*/dataset_info.json")
+        for path in folder.glob(f"*/{INFO}")
         if re.fullmatch(r"\d+\.\d+\.\d+", path.parent.name)  # skips incomplete folders
     }
 
@@ -82,18 +85,18 @@ class Records:
             raise prepared.missing(name, data_dir)
         self._damaged = functools.partial(prepared.damaged, name, folder, data_dir)
         self.place = f"the {split} split of {name}"
-        builder = _builder(name, folder, data_dir)
+        builder = builder_at(name, folder, data_dir)
         info = builder.info
         if not _has_array_records(builder):
-            command = prepared.command(name, data_dir)
+            stored = info.file_format.value if info.file_format else "tfrecord"
             raise DataError(
-                f"data.name={name!r} is stored in {folder} in the format {info.file_format.value}, "
-                f"which has no random access; for a copy that has, run: {command}"
+                f"data.name={name!r} is stored in {folder} in the format {stored}, which has no "
+                f"random access; for a copy that has, run: {prepared.command(name, data_dir)}"
             )
         if split not in info.splits:
             raise self._damaged(f"it has no split {split}")
         self._source = builder.as_data_source(
-            split, deserialize_method=tfds.decode.DeserializeMethod.RAW_BYTES, file_format=_FORMAT
+            split, deserialize_method=tfds.decode.DeserializeMethod.RAW_BYTES, file_format=FORMAT
         )
         lengths = np.array(info.splits[split].shard_lengths)
         open_files.allow(len(lengths))  # The shards stay open.
@@ -107,14 +110,20 @@ class Records:
         """Returns the records at `indices`."""
         from tensorflow_datasets.proto import tf_example_pb2
 
-        def read(share: np.ndarray) -> list[bytes]:
-            return [self._source[i] for i in share.tolist()]
+        def record(index: int) -> dict[str, Any]:
+            try:
+                return _parsed(self._source[index], tf_example_pb2.Example)
+            except Exception as error:  # RuntimeError of array_record, DecodeError of protobuf, ...
+                raise ValueError(f"record {index} of {self.place}: {error}") from error
+
+        def read(share: np.ndarray) -> list[dict[str, Any]]:
+            return list(map(record, share.tolist()))
 
         try:
             with ThreadPoolExecutor(_READERS) as threads:
                 shares = threads.map(read, np.array_split(np.asarray(indices, int), _READERS))
-                return [_parsed(x, tf_example_pb2.Example) for x in itertools.chain(*shares)]
-        except Exception as error:  # RuntimeError of array_record, DecodeError of protobuf, ...
+                return list(itertools.chain(*shares))
+        except (MemoryError, RuntimeError, ValueError) as error:  # A thread may fail to start.
             raise self._damaged(error) from error
 
     def column(self, key: str) -> list[Any]:
@@ -144,10 +153,11 @@ def info(name: str, tfds_name: str, data_dir: pathlib.Path) -> Any:
     folder = newest(tfds_name, data_dir)
     if folder is None:
         raise prepared.missing(name, data_dir)
-    return _builder(name, folder, data_dir).info
+    return builder_at(name, folder, data_dir).info
 
 
-def _builder(name: str, folder: pathlib.Path, data_dir: pathlib.Path) -> Any:
+def builder_at(name: str, folder: pathlib.Path, data_dir: pathlib.Path) -> Any:
+    """Returns TFDS's builder for the folder of a dataset's version."""
     import tensorflow_datasets as tfds
 
     try:
@@ -165,7 +175,7 @@ def splits(
     print for its examples, such as "images".
     """
     folder = newest(tfds_name, data_dir)
-    if folder is None or not _has_array_records(builder := _builder(name, folder, data_dir)):
+    if folder is None or not _has_array_records(builder := builder_at(name, folder, data_dir)):
         return None
     return [
         prepared.Split(split, f"{info.num_examples:,} {unit}", info.num_bytes)
@@ -193,7 +203,7 @@ def prepare(tfds_name: str, data_dir: pathlib.Path, manual_dir: pathlib.Path | N
 
     download = tfds.download.DownloadConfig(manual_dir=manual_dir and manual_dir.expanduser())
     try:
-        builder = tfds.builder(tfds_name, data_dir=data_dir / OURS, file_format=_FORMAT)
+        builder = tfds.builder(tfds_name, data_dir=data_dir / OURS, file_format=FORMAT)
         builder.download_and_prepare(download_dir=data_dir / "downloads", download_config=download)
     except Exception as error:  # TFDS raises many unrelated exception types
         reason = " ".join(str(error).split())

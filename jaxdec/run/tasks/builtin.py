@@ -12,7 +12,8 @@ from ml_collections import ConfigDict
 from jaxdec import data
 from jaxdec.config import factories
 from jaxdec.config.task import Lines, Task
-from jaxdec.data.vision import imagenet, images
+from jaxdec.data.vision import images
+from jaxdec.data.vision.stored_images import Crop
 from jaxdec.models.pure import outputs
 from jaxdec.run.tasks import decoding
 from jaxdec.run.tasks.classification import make_loss, scores_with_top5
@@ -33,14 +34,14 @@ def make_task(
     loss = make_loss(config.label_smoothing)
     return Task(
         model=builder if lazy and config.model.pretrained is None else builder(abstract=abstract),
-        loss=_for_imagenet(loss) if config.data.name == imagenet.NAME else loss,
+        loss=_for_crops(loss, dataset.classes) if dataset.is_cropped else loss,
         train=dataset,
         test=dataset.test,
         scores=_bleu(dataset) if isinstance(dataset, data.Translation) else None,
     )
 
 
-def _for_imagenet(loss: Callable[..., Any]) -> Callable[..., Any]:
+def _for_crops(loss: Callable[..., Any], classes: int) -> Callable[..., Any]:
     """Returns a loss that also accepts images as uint8, and evaluates the top-5 accuracy too."""
 
     @functools.wraps(loss)
@@ -48,8 +49,8 @@ def _for_imagenet(loss: Callable[..., Any]) -> Callable[..., Any]:
         inputs = batch["inputs"]
         if inputs.dtype == np.uint8:
             with jax.numpy_rank_promotion("allow"), jax.numpy_dtype_promotion("standard"):
-                inputs = images.standardize(inputs, imagenet.MEAN, imagenet.DEVIATION)
-        if train:
+                inputs = images.standardize(inputs, Crop.mean, Crop.deviation)
+        if train or classes <= 5:
             return loss(model, batch | {"inputs": inputs}, key, train)
         return scores_with_top5(outputs(model, inputs, None), batch["labels"])
 

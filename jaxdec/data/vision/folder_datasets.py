@@ -1,0 +1,129 @@
+"""Prepares a dataset from image files, for ImageNet and for a user's own class folders."""
+
+import json
+import pathlib
+import shutil
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+from jaxdec.data import prepared
+from jaxdec.data.vision import class_folders, images, record_writer, records
+from jaxdec.data.vision.class_folders import File
+from jaxdec.data.vision.stored_images import SIZE
+from jaxdec.errors import DataError, first_few, print_warning
+
+Splits = Mapping[str, Sequence[File]]
+
+# These files lie beside the shards. A workdir recognizes its data by the JSON files there.
+CLASSES = "jaxdec_classes.json"  # The names of the classes, and a digest of the images' labels.
+SHRUNK = "jaxdec_shrunk.json"  # The value of --max_side.
+
+
+def prepare(
+    name: str, data_dir: pathlib.Path, source: pathlib.Path, max_side: int | None = None
+) -> None:
+    """Writes a user's class folders as the dataset `name`, unless they are there already."""
+    import tensorflow_datasets as tfds
+
+    if "/" in name or name.startswith("."):
+        raise DataError(f"{name!r} cannot be the name of a folder; choose a name such as my_photos")
+    if is_written(name, data_dir, source, max_side, class_folders.find):
+        return
+    found = class_folders.find(source)
+    classes = class_folders.classes(source, found)
+    class_folders.check(found, notes_of(name, data_dir))
+    shape = None if max_side else _small_shape([*found["train"], *found["validation"]])
+    features = {
+        "image": tfds.features.Image(shape=shape),
+        "label": tfds.features.ClassLabel(num_classes=len(classes)),
+    }
+    notes = {CLASSES: json.dumps({"classes": classes, "digest": class_folders.digest(found)})}
+    folder = data_dir / records.OURS / name / "1.0.0"
+    write(folder, source, found, features, max_side, notes, images.upright)
+    shutil.rmtree(notes_of(name, data_dir), ignore_errors=True)
+    print(f"{len(classes):,} classes, numbered from 0: {first_few(list(map(repr, classes)), 10)}")
+
+
+def notes_of(name: str, data_dir: pathlib.Path) -> pathlib.Path:
+    """Returns the folder in which an unfinished preparation notes what it knows of the images."""
+    return data_dir / f"jaxdec_{name}_check"
+
+
+def _small_shape(files: Iterable[File]) -> tuple[int, int, int] | None:
+    """Returns the shape of the images, if they have only one and need no crop."""
+    sizes = set()
+    for file in files:
+        sizes.add(size := images.sides(images.upright(file.read())))
+        if len(sizes) > 1 or max(size) > SIZE:
+            return None
+    return *size, 3
+
+
+def is_written(
+    name: str,
+    data_dir: pathlib.Path,
+    source: pathlib.Path | None,
+    max_side: int | None,
+    find: Callable[[pathlib.Path], Splits],
+) -> bool:
+    """Returns whether a dataset exists already. `find` lists the images of a source.
+
+    Raises:
+      DataError: It was prepared from other images, or with another `max_side`.
+    """
+    if max_side is not None and max_side < 1:
+        raise DataError(f"--max_side={max_side} must be at least 1; 500 suits crops of {SIZE}")
+    if (folder := records.usable(name, data_dir)) is None:
+        return False
+    if (stored := max_side_of(name, data_dir)) != max_side:
+        flag = "without --max_side" if stored is None else f"with --max_side={stored}"
+        message = f"{folder} was prepared {flag}; to prepare it anew, use another --data_dir"
+        if max_side is not None:
+            raise prepared.OtherSourceError(f"--max_side={max_side}: {message}")
+        print_warning(message)
+    if source:
+        record_writer.check_source(folder, source, lambda: class_folders.digest(find(source)))
+    return True
+
+
+def write(
+    folder: pathlib.Path,
+    source: pathlib.Path,
+    found: Splits,
+    features: Mapping[str, Any],
+    max_side: int | None,
+    notes: Mapping[str, str],
+    edit: Callable[[bytes], bytes] = bytes,
+) -> None:
+    """Copies the images that were `found` in `source` into records.
+
+    `edit` returns what to store of an image. With `max_side`, each training image then becomes a
+    new JPEG with at most that width and height. See `record_writer.write` for the other arguments.
+    """
+    import tensorflow_datasets as tfds
+
+    labels = {name: i for i, name in enumerate(class_folders.classes(source, found))}
+
+    def read(split: str, file: File) -> dict[str, Any]:
+        with images.naming(file.place):
+            image = edit(file.read())
+            if max_side is not None and split == "train":
+                image = images.shrunk(image, max_side)
+        name = file.name.encode(errors="replace")
+        return {"file_name": name, "image": image, "label": labels[file.class_name]}
+
+    if max_side is not None:
+        notes = {**notes, SHRUNK: json.dumps({"max_side": max_side})}
+    features = {"file_name": tfds.features.Text(), **features}
+    record_writer.write(folder, features, found, read, source, class_folders.digest(found), notes)
+
+
+def max_side_of(name: str, data_dir: pathlib.Path) -> int | None:
+    """Returns the value with which a dataset was prepared."""
+    folder = records.newest(name, data_dir)
+    if folder is None or not (folder / SHRUNK).exists():
+        return None
+    try:
+        return json.loads((folder / SHRUNK).read_text())["max_side"]
+    except (OSError, ValueError, KeyError) as error:
+        raise prepared.damaged(name, folder, data_dir, error) from error
