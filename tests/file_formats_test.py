@@ -54,9 +54,23 @@ def test_llmc_shards_are_read_in_order_without_their_headers(tmp_path):
     np.testing.assert_array_equal(read_ids(tmp_path, 50257), NARROW[:600])
 
 
+def test_validation_files_beside_test_files_are_named(tmp_path):
+    for name in "train.bin", "val.bin", "test.bin", "pretrain.bin", "train.txt":
+        NARROW.astype("<u2").tofile(tmp_path / name)
+    found = data.load("tokens", tmp_path, folder=".", vocabulary=50257, context=6)
+    assert found.train.report == "test.bin is scored, and val.bin is not read"
+
+
 @pytest.mark.parametrize(
     ("read", "other"),
-    [("train.bin", "train_1.bin"), ("train_0.bin", "train_1.npy"), ("val.bin", "web_val_2.bin")],
+    [
+        ("train.bin", "train_1.bin"),
+        ("train_0.bin", "train_1.npy"),
+        ("train_0.bin", "train_1_code.bin"),
+        ("train_0.bin", "Train_part2.BIN.gz"),
+        ("val.bin", "web_val_2.bin"),
+        ("val.bin", "valid_2.bin"),
+    ],
 )
 def test_no_token_file_is_left_out(read, other, tmp_path):
     for name in (read, other, "val.bin"):

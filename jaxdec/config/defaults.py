@@ -449,9 +449,13 @@ FIELDS: dict[str, tuple[object, str]] = {
     "data.augment": (
         bool,
         "Apply random crops and flips in training (image datasets). By default, only cifar10 and "
-        "imagenet2012 do.",
+        "images of several sizes do.",
     ),
-    "data.crop": (int, "Side of the training crops in pixels, by default 224 (imagenet2012)."),
+    "data.crop": (
+        int,
+        "Side of the images in pixels, by default 224 unless all have one size (imagenet2012, "
+        "which is always evaluated at 224; class folders; other images of TFDS).",
+    ),
     "label_smoothing": (0.0, "Label smoothing of the training loss, in [0, 1)."),
     "model": (
         ConfigDict,
@@ -538,6 +542,7 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "task.file": (str, "Path of the file. None uses the built-in dataset and model."),
     "task.source": (str, "Source code of the file, which is saved with the run."),
+    "task.unread": (tuple, "Set automatically: the fields of your own that the task must read."),
     "log_every": (10, "Steps between records of the training metrics."),
     "eval_every": (100, "Steps between evaluations."),
     "eval_batch": (

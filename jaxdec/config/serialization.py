@@ -39,9 +39,9 @@ from jaxdec.topology import file_field
 FORMAT = 2
 Fields = dict[str, Any]
 
-# These follow from the machine or the workdir, so a run does not keep them when it is resumed,
+# These follow from the machine or the command, so a run does not keep them when it is resumed,
 # compared or loaded.
-_UNSET: Fields = {"data.workers": None}
+_UNSET: Fields = {"data.workers": None, "task.unread": None}
 _NOT_SAVED: Fields = {"check_workdir": True}  # Another value applies only to its own command.
 
 # The subfolder of each dataset in the data directory.

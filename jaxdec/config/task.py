@@ -165,8 +165,10 @@ def repeat_registrations(config: ConfigDict) -> None:
         execute_stored(config)
 
 
-def load(config: ConfigDict) -> Task:
+def load(config: ConfigDict, watch: Callable[[ConfigDict], None] = lambda _: None) -> Task:
     """Executes the source in `config.task`, and returns the result of its `task(config)`.
+
+    `watch` first receives the copy of the config that this function gets.
 
     Raises:
       ConfigError: The source is not trusted, it or its `task` function fails, or that does not
@@ -184,9 +186,10 @@ def load(config: ConfigDict) -> Task:
             f"config.task.file={path} defines no task; add def task(config): return "
             "jaxdec.Task(model=..., loss=..., train=..., test=...)"
         )
+    watch(given := _as_written(config))
     try:
         with synthetic.replacing(config.data.synthetic):
-            found = make(_as_written(config))
+            found = make(given)
     except ConfigError:
         raise
     except Exception as error:

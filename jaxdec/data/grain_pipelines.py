@@ -10,6 +10,13 @@ from jaxdec.data.dataset import ENDLESS
 # grain does not export the types of its steps.
 _BATCH = type(grain.MapDataset.range(1).batch(1))
 _RANDOM_MAP = type(grain.MapDataset.range(1).random_map(lambda x, rng: x, seed=0))
+_REPEAT = type(grain.MapDataset.range(1).repeat())
+# These steps keep each element in its place.
+_IN_PLACE = (
+    _RANDOM_MAP,
+    type(grain.MapDataset.range(1).map(abs)),
+    type(grain.MapDataset.range(1).seed(0)),
+)
 
 
 def is_pipeline(source: Any) -> bool:
@@ -25,6 +32,19 @@ def has_batch(source: Any) -> bool:
 def has_random_map(source: Any) -> bool:
     """Returns whether a source is a Grain pipeline that draws random numbers."""
     return _has_step(source, _RANDOM_MAP)
+
+
+def one_epoch(source: Any) -> Any:
+    """Returns the first epoch of a Grain pipeline that repeats forever, and any other source as is.
+
+    >>> list(one_epoch(grain.MapDataset.range(3).repeat().map(float)))
+    [0.0, 1.0, 2.0]
+    """
+    step = source
+    while isinstance(step, _IN_PLACE):
+        (step,) = step.parents
+    is_endless = isinstance(step, _REPEAT) and len(source) >= ENDLESS
+    return source[: len(step.parents[0])] if is_endless else source
 
 
 def _has_step(source: Any, kind: type) -> bool:

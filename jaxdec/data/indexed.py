@@ -191,25 +191,23 @@ class Indexed:
     def check_first_item(self, batch_size: int) -> None:
         """Refuses or warns if the first item of the dataset does not look like a single example.
 
-        There are two such cases. The item may look like a whole batch. Or it may be a list `[x,
-        y]`, which would be stacked into one array instead of being read as an input and a label.
+        A plain list may hold batches, whereas other datasets always hold examples. An item may also
+        be a list `[x, y]`, which is stacked into one array instead of being an input and a label.
         """
         item = self.source[0]
         example = self._normalizer.example(item, self._name)
         leaves = jax.tree.leaves(example)
         rows, *others = leading_sizes(example)
         signs = rows == batch_size, len({x.ndim for x in leaves}) > 1, len(self) < batch_size
-        if rows > 1 and not others and sum(signs) >= (1 if isinstance(self.source, list) else 2):
+        if isinstance(self.source, list) and rows > 1 and not others and any(signs):
             problem = (
                 f"each item of {self._name} is read as one example, but the first looks like a "
                 f"batch: {format_shapes(example)}; pass batches as an iterator: "
-                f"{'iter' if self._name.startswith('test') else 'itertools.cycle'}(batches)"
+                f"{'iter' if self._name.startswith('test') else 'itertools.cycle'}(batches); if it "
+                "is one example, pass grain.MapDataset.source(examples)"
             )
             if all(signs[:2]):
-                raise ConfigError(
-                    f"{problem}; if it is one example, stack the examples into arrays, or give its "
-                    "arrays one number of axes, as with mask[..., None]"
-                )
+                raise ConfigError(problem)
             warn(problem)
         elif isinstance(item, list) and isinstance(example, np.ndarray) and len(item) == 2:
             self._normalizer.note(
@@ -269,7 +267,7 @@ def examples(
         return Arrays(source, name, normalizer)
     is_indexable = hasattr(source, "__len__") and hasattr(source, "__getitem__")
     if is_indexable and not grain_pipelines.has_batch(source):
-        return Indexed(source, name, normalizer, has_workers=has_workers)
+        return Indexed(grain_pipelines.one_epoch(source), name, normalizer, has_workers=has_workers)
     if isinstance(source, Iterable):
         return None
     raise ConfigError(

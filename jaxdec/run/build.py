@@ -12,7 +12,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import data, limits, nodes
 from jaxdec._typing import PyTree
-from jaxdec.config import communication, factories, sharing, validate
+from jaxdec.config import communication, factories, reads, sharing, validate
 from jaxdec.config.settings import BuiltinData, Settings, resolve, resolve_data
 from jaxdec.config.task import VALIDATION, Task, load
 from jaxdec.console import screen
@@ -35,6 +35,7 @@ from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.program import Program, nodes_of, weight_bytes
 from jaxdec.run.run import Run
 from jaxdec.run.run_data import RunData
+from jaxdec.run.tasks import batched_items
 from jaxdec.run.tasks.builtin import make_task
 from jaxdec.run.tasks.objective import WEIGHT, Objective
 from jaxdec.run.tasks.tracing import objective
@@ -109,6 +110,9 @@ def build(
     # A peer's anchor is on the host, where the initial weights would be one more model.
     is_new = task is None and builtin is not None and config.model.pretrained is None
     defers = _is_sharded(settings) or (is_new and settings.traits.uses_hub)
+    own_fields = reads.OfTask()
+    if task is None and builtin is None:
+        task = load(_for_devices(config, devices), own_fields.watch)
     task, dataset, parts = _task_and_data(
         _for_devices(config, devices),
         task,
@@ -127,6 +131,8 @@ def build(
     placement = _place(settings, devices)
     first_node = nodes_of(placement, processes)[:1]
     task, made = _objective(settings, task, dataset, parts, first_node, lazy=defers or not trains)
+    if user_data is None:  # Otherwise, what opens the data has not run again.
+        own_fields.check()
     shapes = builtin.batch_shapes if builtin else 1
     if _shares_devices(settings, made, shapes):
         settings = sharing.divided(settings, jax.device_count())
@@ -392,10 +398,10 @@ def _task_and_data(
     replaces the weights with their shapes, and `lazy` postpones initializing the weights. `own` is
     the user's data, if it is open already. For `labels`, see `build`, and for `trains`, `UserData`.
     """
-    if task is None and builtin is not None:
+    if task is None:
+        assert builtin is not None
         task = make_task(config, builtin.dataset, abstract=abstract, lazy=lazy)
         return task, builtin.dataset, builtin.parts
-    task = load(config) if task is None else task
     if own is None:
         note = functools.partial(screen(quiet=jax.process_index() > 0).print, soft_wrap=True)
         train = task.train
@@ -442,7 +448,15 @@ def _objective(
         task = dataclasses.replace(task, model=task.model.load(0))
     options: Any = {"seed": settings.seed, "trainable": task.trainable, "lazy": lazy}
     first_batch = functools.partial(_first_batch, settings, task, dataset, parts, nodes[0])
-    made = objective(task.model, task.loss, batch, first_batch=first_batch, **options)
+
+    def trace(batch: data.Batch, **more: Any) -> Objective:
+        return objective(task.model, task.loss, batch, **options, **more)
+
+    train, *_ = dataset.named_sources(nodes[:1], settings.node_batch_size).values()
+    with batched_items.explained("train", train, trace):
+        made = trace(batch, first_batch=first_batch)
+    for name, test in dataset.test_sets.items():
+        batched_items.check_test(sources.label_of_test(name), test, made, batch)
     if made.spans_nodes:
         validate.check_axis_spans_nodes(settings)
     pure = made.pure

@@ -10,10 +10,10 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from jaxdec.data import prepared
+from jaxdec.data import prepared, split_names
 from jaxdec.data.dataset import Dataset
 from jaxdec.data.text.tokens import Shards, Windows
-from jaxdec.errors import DataError
+from jaxdec.errors import DataError, first_few
 from jaxdec.topology import array_files
 
 NAME = "tokens"
@@ -34,6 +34,7 @@ _CONTAINER = re.compile(
 )
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0e-\x1a]")
 _SHARD = r"(.*[-_.])?{}[-_.]?\d*(-of-\d+)?"  # the name of a split's file, without its suffix
+_TOKEN_FILE = re.compile(r"(?i).*\.(bin|np[yz])(\.(gz|xz|bz2|zstd?|zip))?")
 _SPLITS = ("train",), ("test", "val", "valid", "validation")
 _CHUNK = 2**26  # tokens that are checked at a time
 
@@ -137,9 +138,9 @@ def load(
         return np.memmap(path, record.dtype, mode="r") if record else _read(path, vocabulary)
 
     splits = _splits(data_dir, folder)
-    for paths, names in zip(splits, _SPLITS, strict=True):
-        _check_complete(paths, names)
+    report = _unread(*splits)
     train, test = (_windows(x, list(map(read, x)), context) for x in splits)
+    train.report = report
     return Dataset(train, test, input_shape=(context,), classes=vocabulary)
 
 
@@ -176,15 +177,23 @@ def _split(folder: pathlib.Path, *names: str) -> list[pathlib.Path]:
     return [folder / f"{names[0]}.bin"]
 
 
-def _check_complete(paths: list[pathlib.Path], names: Sequence[str]) -> None:
-    """Raises a `DataError` if a file beside `paths` has the same one of a split's `names`."""
-    name = next(x for x in names if re.fullmatch(_SHARD.format(x), paths[0].stem))
-    for path in sorted(set(paths[0].parent.glob("[!.]*")) - set(paths)):
-        if re.fullmatch(_SHARD.format(name) + r"\.(bin|npy)", path.name):
+def _unread(train: list[pathlib.Path], test: list[pathlib.Path]) -> str:
+    """Returns a line that names the validation files if test files are read instead.
+
+    Raises:
+      DataError: Another token file has the name of a split that is read.
+    """
+    read = {split_names.parsed(x[0].name).split: x[0] for x in (test, train) if x[0].exists()}
+    others = []
+    for path in sorted(set(train[0].parent.glob("[!.]*")) - {*train, *test}):
+        split = split_names.parsed(path.name).split if _TOKEN_FILE.fullmatch(path.name) else None
+        if split in read:
             raise DataError(
-                f"{path} would be left out, because {paths[0].name} is read instead; move it away, "
-                f"or number all files of that split and give them one suffix, as in {name}_0.bin"
+                f"{path} would be left out, because {read[split].name} is read instead; move it "
+                f"away, or number all files of that split and give them one suffix: {split}_0.bin"
             )
+        others += [path.name] if split else []
+    return f"{test[0].name} is scored, and {first_few(others, 3)} is not read" if others else ""
 
 
 def _windows(paths: list[pathlib.Path], arrays: list[np.ndarray], context: int) -> Windows:

@@ -49,6 +49,8 @@ class Windows(Indexable):
     {'inputs': array([[7, 8]], dtype=int32), 'labels': array([[8, 9]], dtype=int32)}
     """
 
+    report = ""  # A line for the start of a run.
+
     def __init__(self, tokens: np.ndarray | Shards, ends: np.ndarray, context: int):
         begins = np.concatenate([[0], ends[:-1]])
         counts = np.maximum(ends - begins - 1, 0) // context

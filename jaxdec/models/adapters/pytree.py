@@ -127,7 +127,9 @@ def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[PytreeAdapter,
     for name, x in leaves.items():
         if name in state:
             continue
-        if not is_array(x):
+        if isinstance(x, np.inexact) and name not in fields and _is_selected(trainable, name, x):
+            params[name] = jnp.asarray(x)
+        elif not is_array(x):
             constants[name] = x
         elif name in fields and not jnp.issubdtype(x.dtype, jnp.inexact):
             frozen[name] = x  # as `equinox.filter_grad` does
@@ -198,7 +200,7 @@ def _stuck_constants(
     Numbers among the `fields` of Equinox modules are settings.
     """
     for name, x in constants.items():
-        is_number = isinstance(x, float | np.floating) and name not in fields
+        is_number = isinstance(x, float) and name not in fields
         if is_number and _is_selected(trainable, name, np.asarray(x)):
             yield (
                 f"model has {name}={x}, which is a number and not an array; use jnp.asarray({x}) "

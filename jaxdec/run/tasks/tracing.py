@@ -13,6 +13,7 @@ import flax.linen as nn
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import JaxprEqn
 
 from jaxdec._typing import PyTree
 from jaxdec.distributed.placement import to_host
@@ -31,7 +32,10 @@ from jaxdec.run.tasks.objective import (
     takes_step,
     with_node_axis,
 )
-from jaxdec.xla import flops, internals
+from jaxdec.xla import flops, internals, jaxprs
+
+# The functions that `jax.random` compiles for normal and Gumbel noise.
+_LATENT_SAMPLERS = "_normal", "_truncated_normal", "_multivariate_normal", "_gumbel"
 
 
 def objective(
@@ -99,7 +103,9 @@ def objective(
 
 
 def is_evaluated_at_random(found: Objective, loss: Callable[..., Any], batch: PyTree) -> bool:
-    """Returns whether a Linen model draws in evaluation, under a user's `loss` without `train`.
+    """Returns whether a Linen model draws masks in evaluation, under a `loss` without `train`.
+
+    It may sample latent variables, as a VAE does.
 
     Raises:
       ConfigError: Such a model changes its state in evaluation, which Flax does not allow.
@@ -124,7 +130,16 @@ def is_evaluated_at_random(found: Objective, loss: Callable[..., Any], batch: Py
             f"the Linen model changes its state in evaluation ({str(error).split(' because')[0]}); "
             "give the loss the argument train, and pass that on to the model"
         ) from error
-    return internals.dce_jaxpr(traced.jaxpr)[1][0]
+    live, (reads_key, *_) = internals.dce_jaxpr(traced.jaxpr)
+    return reads_key and any(map(_draws_masks, live.eqns))
+
+
+def _draws_masks(equation: JaxprEqn) -> bool:
+    """Returns whether an equation draws random bits for anything but a latent variable."""
+    if internals.params_of(equation).get("name") in _LATENT_SAMPLERS:
+        return False
+    inner = jaxprs.inner_of(equation)
+    return equation.primitive.name == "random_bits" or any(map(_draws_masks, inner))
 
 
 def _traced(
