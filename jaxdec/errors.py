@@ -176,6 +176,10 @@ class ConfigError(ValueError):
     """A config field or argument is invalid. The message names the value and the remedy."""
 
 
+class WorkdirBusyError(ConfigError):
+    """Another job is writing to the workdir. The same command works once that has ended."""
+
+
 class DataError(ValueError):
     """A dataset cannot be prepared or read."""
 
@@ -195,8 +199,8 @@ class TrainingDivergedError(RuntimeError):
 class TrainingInterruptedError(RuntimeError):
     """Training stopped on SIGTERM, after saving a checkpoint if the run has a workdir."""
 
-    def __init__(self, step: int, is_saved: bool = True, *, is_on_hub: bool = False):
-        self.step, self.is_on_hub = step, is_on_hub
+    def __init__(self, step: int | None, is_saved: bool = True, *, is_on_hub: bool = False):
+        self.step, self.is_on_hub = step or 0, is_on_hub
         outcome = (
             "the state is saved; run the same command to resume"
             if is_saved
@@ -204,7 +208,12 @@ class TrainingInterruptedError(RuntimeError):
         )
         if is_on_hub:
             outcome = "the hub or other peers keep the run; run the same command to rejoin it"
-        super().__init__(f"SIGTERM at step {step}; {outcome}")
+        when = "" if step is None else f" at step {step}"
+        super().__init__(f"SIGTERM{when}; {outcome}")
+
+
+class FailedWhileStoppingError(RuntimeError):
+    """A process failed after SIGTERM, so that the processes could not stop together."""
 
 
 class HostsError(RuntimeError):
@@ -236,6 +245,8 @@ _DIVERGED_CODE = "JAXDEC_DIVERGED_EXIT_CODE"
 EXIT_CODES: dict[type[Exception], int] = {
     ConfigError: 2,
     DataError: 2,
+    WorkdirBusyError: RETRY,
+    FailedWhileStoppingError: RETRY,
     HostsError: 2,
     PeerTimeoutError: RETRY,
     TrainingInterruptedError: RETRY,
@@ -248,12 +259,26 @@ EXIT_CODES: dict[type[Exception], int] = {
 }
 
 
+# Network file systems report these when a server restarts, or is briefly out of reach.
+_PASSING_ERRNOS = errno.EIO, errno.ENOTCONN, errno.ESHUTDOWN, errno.ESTALE, errno.ETIMEDOUT
+_PASSING_STATUSES = "DEADLINE_EXCEEDED: ", "UNAVAILABLE: "  # TensorStore's, for a bucket
+
+
+def is_passing(error: BaseException | None) -> bool:
+    """Returns whether a process has failed on its own, for a reason that a restart may outlast."""
+    if not isinstance(error, ConfigError | DataError | CheckpointError | OSError):
+        return isinstance(error, FailedWhileStoppingError)
+    return system_errno(error) in _PASSING_ERRNOS or any(x in str(error) for x in _PASSING_STATUSES)
+
+
 def exit_code(error: BaseException) -> int:
     """Returns the exit code of a process that ends with `error`."""
     if isinstance(error, SystemExit) and isinstance(error.code, int):
         return error.code
     if isinstance(error, KeyboardInterrupt):
         return 130
+    if is_passing(error):
+        return RETRY
     # Kubernetes tells failures apart only by their codes, and must not restart a diverged run.
     if isinstance(error, TrainingDivergedError) and _DIVERGED_CODE in os.environ:
         return int(os.environ[_DIVERGED_CODE])

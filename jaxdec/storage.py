@@ -4,6 +4,7 @@ Failed reads are retried, and I/O failures become one-line `CheckpointError`s.
 """
 
 import contextlib
+import errno
 import fnmatch
 import hashlib
 import importlib.metadata
@@ -35,7 +36,8 @@ _UNUSABLE = re.compile(r"\\|\.__lock/|[\ud800-\udfff]|^/(gs|s3|az|hf)/|gs:/")
 _UNUSABLE_IN_BUCKET = re.compile(r"[\[*?#\\]")
 _WHOLE = 2**26  # Files up to this many bytes are hashed completely.
 _PARTS, _PART = 64, 2**20  # The number and size of the chunks sampled from larger files.
-_CLIENT_MODULES = ("aiohttp", "gcsfs", "google", "tensorflow")
+_CLIENT_MODULES = ("aiohttp", "gcsfs", "google")
+_PASSING_STATUSES = (408, 429, 500, 502, 503, 504)  # of HTTP
 T = TypeVar("T")
 
 RETRY_SECONDS = (0.2, 1.0, 4.0)  # Pauses between the attempts to read.
@@ -107,6 +109,9 @@ def path(value: PathLike, field: str = "--workdir") -> Path:
         raise ConfigError(
             f"{field}={value} needs the Cloud Storage clients; run pip install 'jaxdec[gcs]'"
         ) from error
+    # Orbax makes paths of its own, which would go through TensorFlow if that is installed.
+    os.environ["EPATH_USE_TF"] = "0"
+    gpath._is_tf_installed.cache_clear()
     found = _StrictPath(f"gs://{url[2]}")
     # gcsfs caches listings forever, which would hide what TensorStore and other hosts write.
     filesystem = epath.backend.fsspec_backend.fs(found)
@@ -176,7 +181,10 @@ def as_os_error() -> Iterator[None]:
     except Exception as error:
         if type(error).__module__.partition(".")[0] not in _CLIENT_MODULES:
             raise
-        raise OSError(" ".join(str(error).split())) from error
+        text = " ".join(str(error).split())
+        if getattr(error, "code", None) in _PASSING_STATUSES:
+            raise OSError(errno.EIO, f"{os.strerror(errno.EIO)}: {text}") from error
+        raise OSError(text) from error
 
 
 @contextlib.contextmanager
@@ -205,8 +213,9 @@ def check_may_write(target: Path, *, waits: bool = True) -> None:
 
     Unless it `waits` for the storage when in doubt, it raises only for a loss that is known.
     """
+    below = f"{absolute(target)}/"
     for prefix, guard in list(_guards.items()):
-        if f"{absolute(target)}/".startswith(prefix):
+        if below.startswith(prefix):
             guard(waits)
 
 

@@ -8,7 +8,8 @@ The file holds every config field, and metadata under the key "jaxdec":
 
 "version" is the version of jaxdec that began the run. "own_fields" lists the fields that the user
 added, and "tuples" those of them that JSON has turned into lists. "files" has digests of the files
-that the config refers to. A new field needs no new format, since a missing one gets its default.
+that the config refers to, and "task_file" is the absolute path of `task.file`. A new field needs no
+new format, since a missing one gets its default.
 """
 
 import copy
@@ -67,6 +68,8 @@ def to_json(config: ConfigDict) -> Fields:
     values = dotted(config.to_dict())
     tuples = [name for name in own if isinstance(values.get(name), tuple)]
     record = {"format": FORMAT, "version": jaxdec.__version__, "own_fields": own, "tuples": tuples}
+    if config.task.file not in (None, task.OBJECTS):
+        record["task_file"] = task.absolute(config.task.file)
     return fields | _NOT_SAVED | {RECORD: record | {"files": digests(fields)}}
 
 
@@ -88,6 +91,8 @@ def to_config(saved: Fields, folder: storage.Path | None = None) -> ConfigDict:
     tuples = {*default_fields(), *saved.get(RECORD, {}).get("tuples", ())}
     fields = dotted(read(saved, folder))
     fields |= {name: _as_tuples(fields[name]) for name in tuples & fields.keys()}
+    if os.path.isfile(path := saved.get(RECORD, {}).get("task_file", "")):
+        fields["task.file"] = path  # Otherwise the project has moved, and a relative path may work.
     config = default_config()
     with config.ignore_type():
         config.update(unflatten_dict(fields, sep="."))

@@ -150,6 +150,8 @@ def trust_code(config: ConfigDict) -> None:
     """Allows the source in `config.task` to be executed, also by this user's later processes."""
     if config.task.source is not None:
         trust.grant(config.task.file or _UNNAMED, config.task.source)
+        if config.task.file is not None:  # A workdir records this path too.
+            trust.grant(absolute(config.task.file), config.task.source)
 
 
 def repeat_registrations(config: ConfigDict) -> None:

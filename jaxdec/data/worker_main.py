@@ -3,7 +3,7 @@
 import os
 
 # Variables with these prefixes would let a module that a dataset imports join the job.
-_LAUNCHERS = "JAXDEC_", "OMPI_", "PALS_", "PMI_", "PMIX_", "SLURM_"
+_LAUNCHERS = "JAXDEC_", "MASTER_", "OMPI_", "PALS_", "PMI_", "PMIX_", "SLURM_"
 # NumPy, SciPy and PyTorch would each start a thread per core.
 _THREADS = "MKL_NUM_THREADS", "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"
 

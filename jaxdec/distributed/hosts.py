@@ -283,6 +283,16 @@ def barrier() -> None:
     on_process_0(lambda: None, HostsError)
 
 
+def meet_at(step: int, seconds: float) -> bool:
+    """Returns whether all processes call this for the same step within some seconds."""
+    client = ocp.multihost.get_jax_distributed_client()
+    try:
+        client.wait_at_barrier(f"jaxdec/step/{step}", int(1000 * seconds))
+    except jax.errors.JaxRuntimeError:
+        return False
+    return True
+
+
 @functools.cache
 def wires() -> dict[int, socket.socket]:
     """Returns connections for bulk data, by process: from process 0 to all others, and back.

@@ -1,7 +1,8 @@
-"""Reads the variables that MPI launchers, Slurm and Kubernetes set for the processes of a job."""
+"""Reads the variables that MPI launchers, Slurm, torchrun and Kubernetes set for a job."""
 
 import dataclasses
 import ipaddress
+import os
 import re
 import socket
 import zlib
@@ -18,6 +19,7 @@ SLURM_TASKS, POD_INDEX = "SLURM_STEP_NUM_TASKS", "JOB_COMPLETION_INDEX"
 # Hydra, the launcher of MPICH and Intel MPI, sets the first two. Cray's PALS sets the third, and on
 # some machines neither of the others. Neither launcher says where process 0 runs.
 PMI_SIZE, PMI_RANK, PALS_RANK = "PMI_SIZE", "PMI_RANK", "PALS_RANKID"
+TORCH_SIZE = "WORLD_SIZE"  # Of torchrun and a PyTorchJob.
 LOOPBACK = "127.0.0.1"
 # Variables that stand in for the flags, and take precedence over those of a launcher.
 COORDINATOR, SERVICE_PORT = "JAX_COORDINATOR_ADDRESS", "JAXDEC_SERVICE_PORT"
@@ -64,9 +66,9 @@ def find(given: Job, environment: Mapping[str, str]) -> Job | None:
     """Returns the job that this process belongs to, or None if it runs alone.
 
     Fields of `given` that are None are read from the environment variables of Open MPI 5, Hydra,
-    PALS, Slurm or a Kubernetes Indexed Job, and the coordinator from JAX_COORDINATOR_ADDRESS. The
-    result is also None for an Indexed Job without a size, and for Hydra and PALS without a
-    coordinator. `check_alone` refuses those.
+    PALS, torchrun, Slurm or a Kubernetes Indexed Job, and the coordinator from
+    JAX_COORDINATOR_ADDRESS. The result is also None for an Indexed Job without a size, and for
+    Hydra and PALS without a coordinator. `check_alone` refuses those.
 
     Raises:
       HostsError: The flags and variables are incomplete or inconsistent.
@@ -82,7 +84,7 @@ def find(given: Job, environment: Mapping[str, str]) -> Job | None:
     given = with_variables(given, environment)
     if given.processes == 1:
         return None
-    readers = _open_mpi, _pmi, _slurm, _kubernetes
+    readers = _open_mpi, _pmi, _torchrun, _slurm, _kubernetes
     detected = next(filter(None, (read(environment) for read in readers)), Job())
     address = environment.get(COORDINATOR) or detected.coordinator
     is_whole_job = given.process is None and given.processes in (None, detected.processes)
@@ -124,7 +126,7 @@ def is_launched(environment: Mapping[str, str]) -> bool:
     The result is True even if the launcher started no other process.
     """
     names = PROCESSES, SIZE, PMI_SIZE, PALS_RANK, SLURM_TASKS, POD_INDEX
-    return any(name in environment for name in names)
+    return any(name in environment for name in names) or _torchrun(environment) is not None
 
 
 def several_processes(environment: Mapping[str, str]) -> str | None:
@@ -133,7 +135,9 @@ def several_processes(environment: Mapping[str, str]) -> str | None:
     >>> several_processes({"SLURM_STEP_NUM_TASKS": "4"})
     'SLURM_STEP_NUM_TASKS=4'
     """
-    for name in (PROCESSES, SIZE, PMI_SIZE if _pmi(environment) else SLURM_TASKS):
+    step = PMI_SIZE if _pmi(environment) else TORCH_SIZE if _torchrun(environment) else SLURM_TASKS
+    is_alone = step == SLURM_TASKS and _is_in_slurms_shell(environment)
+    for name in (PROCESSES, SIZE) if is_alone else (PROCESSES, SIZE, step):
         if name in environment:
             return None if environment[name] == "1" else f"{name}={environment[name]}"
     if _pmi(environment):
@@ -271,7 +275,32 @@ def _pmi(environment: Mapping[str, str]) -> Job | None:
     return Job(None, number(environment, PMI_SIZE), number(environment, PMI_RANK))
 
 
+def _torchrun(environment: Mapping[str, str]) -> Job | None:
+    """Returns the job of torchrun or a PyTorchJob, unless it has one process or is Slurm's step."""
+    if not environment.keys() >= {TORCH_SIZE, "RANK", "MASTER_ADDR", "MASTER_PORT"}:
+        return None
+    if environment[TORCH_SIZE] in ("1", environment.get(SLURM_TASKS)):
+        return None
+    port = number(environment, "MASTER_PORT")  # torchrun listens there itself.
+    address = f"{environment['MASTER_ADDR']}:{_port(port + 1)}"
+    size, rank = number(environment, TORCH_SIZE), number(environment, "RANK")
+    return Job(address, size, rank, token=f"{environment.get('TORCHELASTIC_RUN_ID', '')}:{port}")
+
+
+def _is_in_slurms_shell(environment: Mapping[str, str]) -> bool:
+    """Returns whether the shell of `srun --pty` has started this process.
+
+    Only task 0 gets the terminal, and the other shells end at once. The tasks of a further srun
+    inherit the terminal's variables, but are not started by a shell.
+    """
+    is_first = "SLURM_PTY_PORT" in environment and environment.get("SLURM_PROCID") == "0"
+    is_task = environment.get("SLURM_TASK_PID") == str(os.getpid()) or TOKEN in environment
+    return is_first and not is_task
+
+
 def _slurm(environment: Mapping[str, str]) -> Job | None:
+    if _is_in_slurms_shell(environment):
+        return None
     if SLURM_TASKS not in environment or number(environment, SLURM_TASKS) == 1:
         return None
     job = number(environment, "SLURM_JOB_ID")

@@ -88,9 +88,9 @@ def initialize(
     """Connects the processes of a job, so that their calls of `jaxdec.fit` train one run.
 
     Call it at the top of a script, before creating a model or any other JAX array. It detects
-    `srun`, `mpirun`, `jaxdec launch`, Kubernetes JobSets and Cloud TPU pods. Under MPICH, Intel MPI
-    and PALS it needs a coordinator. It does nothing if the script runs as a single process. If the
-    processes are already connected, it only checks that the connection supports `engine`.
+    `srun`, `mpirun`, `torchrun`, `jaxdec launch`, Kubernetes JobSets and Cloud TPU pods. Under
+    MPICH, Intel MPI and PALS it needs a coordinator. It does nothing if the script runs as a single
+    process. If the processes are already connected, it only checks that they support `engine`.
 
     Once the processes are connected, an uncaught jaxdec error ends the script with a one-line
     message. The exit code is the one that `jaxdec train` uses for that error. A cluster scheduler

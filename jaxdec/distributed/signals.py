@@ -8,10 +8,32 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from jaxdec.distributed import launchers
 from jaxdec.errors import RETRY
+
+_replaced: list[tuple[int, Any]] = []  # The signals that `handled` has, and former handlers.
+_forking = threading.local()
+
+
+def _before_fork() -> None:
+    """Holds back the signals, because a child would lose those that reach it too early."""
+    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, [number for number, _ in _replaced])
+
+
+def _after_fork() -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
+
+
+def _in_child() -> None:
+    """Gives a forked process, such as a data loader's worker, the program's own handlers."""
+    while _replaced:
+        signal.signal(*_replaced.pop())
+    _after_fork()
+
+
+os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_in_child)
 
 
 @contextlib.contextmanager
@@ -23,11 +45,12 @@ def handled(number: int, handler: Callable[..., object] | signal.Handlers) -> It
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = signal.signal(number, handler)
+    _replaced.append(former := (number, signal.signal(number, handler)))
     try:
         yield
     finally:
-        signal.signal(number, before)
+        signal.signal(*former)
+        _replaced[:] = [each for each in _replaced if each is not former]
 
 
 @contextlib.contextmanager
@@ -41,17 +64,14 @@ def retry_on_sigterm() -> Iterator[None]:
     it only forwards the signal. So under mpirun, this context manager makes SIGUSR1 act like
     SIGTERM, as a way to stop the job cleanly.
     """
-    owner = os.getpid()
 
     def exit_for_retry(*_: object) -> NoReturn:
-        if os.getpid() == owner:  # Forked data loaders inherit this handler.
-            with contextlib.suppress(OSError):
-                os.write(2, b"error: SIGTERM arrived outside training; the same command resumes\n")
+        with contextlib.suppress(OSError):
+            os.write(2, b"error: SIGTERM arrived outside training; the same command resumes\n")
         os._exit(RETRY)
 
     def forward(*_: object) -> None:
-        if os.getpid() == owner:
-            signal.raise_signal(signal.SIGTERM)
+        signal.raise_signal(signal.SIGTERM)
 
     with contextlib.ExitStack() as stack:
         if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:

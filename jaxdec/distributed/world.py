@@ -26,6 +26,7 @@ from jaxdec.errors import (
     PeerTimeoutError,
     exit_code,
     exit_now,
+    is_passing,
     print_error,
     print_warning,
 )
@@ -407,13 +408,12 @@ def connect(
         yield world
     except BaseException as error:
         code = exit_code(error)
-        if code != RETRY:
-            world.report_failure(
-                code, (error.__context__ or error) if isinstance(error, SystemExit) else error
-            )
+        cause = (error.__context__ or error) if isinstance(error, SystemExit) else error
+        if code != RETRY or is_passing(cause):
+            world.report_failure(code, cause)
         world.announce_exit(code)
         # Finalizing waits for all ranks, and only these exit codes are shared by all of them.
-        if code in (2, RETRY):
+        if code in (2, RETRY) and not is_passing(cause):
             world.leave(code)
         raise
     world.announce_exit(0)

@@ -5,6 +5,7 @@ A `Stepper` loads batches and takes steps. The loop decides when to log, evaluat
 
 import contextlib
 import functools
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -17,6 +18,9 @@ from jaxdec.errors import CheckpointError, TrainingDivergedError, TrainingInterr
 from jaxdec.loop.reporter import Reporter
 from jaxdec.loop.step_loop import Metrics, StepLoop
 from jaxdec.workdir.state import TrainState
+
+# After SIGTERM, a process waits this long for the others before a step, and this often in vain.
+MEETING_SECONDS, MEETINGS = 3.0, 2
 
 
 class Stepper(Protocol):
@@ -82,6 +86,8 @@ class Lockstep:
         self._diverged: dict[int, TrainingDivergedError] = {}
         self._pending: tuple[Any, int] | None = None  # The latest call's result, and its steps.
         self._is_intact = True  # A call that fails may have deleted the states.
+        self._may_rescue = jax.process_count() == 1  # A process of several cannot save alone.
+        self._meetings_left = MEETINGS if run.data.streams() else 0
         self.active = {i: x for i, x in enumerate(reporters) if not x.is_stopped}
 
     @property
@@ -99,9 +105,10 @@ class Lockstep:
         stepper, step, first = self.stepper, self.step, next(iter(self.active.values()))
         count = 1 if first.session.terminated.is_set() else stepper.next_count(step)
         batches = {}
-        for i, reporter in self.active.items():
-            load = functools.partial(self._load, i, count)
-            batches[i] = stepper.put(reporter.clock.fetch(load, self._pending, stepper.phase(step)))
+        with self._stopping_together(first.session.terminated):
+            for i, reporter in self.active.items():
+                load, phase = functools.partial(self._load, i, count), stepper.phase(step)
+                batches[i] = stepper.put(reporter.clock.fetch(load, self._pending, phase))
         self._is_intact = False
         with first.clock.dispatching(self._pending):
             result = stepper(batches, step)
@@ -161,8 +168,8 @@ class Lockstep:
                 reporter.save_and_evaluate(self.stepper.state(i), sent, stops)
 
     def rescue(self) -> None:
-        """Saves the finished steps after an error. A process of several cannot do that alone."""
-        if not self._is_intact or jax.process_count() > 1:
+        """Saves the finished steps after an error, if that is possible."""
+        if not (self._is_intact and self._may_rescue):
             return
         self._fetch_metrics()
         for i, reporter in list(self.active.items()):
@@ -170,14 +177,33 @@ class Lockstep:
                 with self._may_end(i):
                     reporter.failures.check_steps(entries := reporter.window.entries(), self.step)
                     reporter.save(self.step, self.stepper.state(i), entries)
-        if len(self.reporters) == 1 and self._diverged:  # That came before the other error.
-            raise self._diverged[0]
 
     def endings(self) -> list[dict[str, float] | TrainingDivergedError]:
         """Returns each run's error if it diverged, or else its traffic and the speed of all."""
         last = max(self.reporters, key=lambda reporter: reporter.step)
         speed = len(self.reporters) * last.clock.steps_per_second
         return [self._diverged.get(i) or x.measured(speed) for i, x in enumerate(self.reporters)]
+
+    @contextlib.contextmanager
+    def _stopping_together(self, terminated: threading.Event) -> Iterator[None]:
+        """Stops all processes before a step, if one fails to load its batch after SIGTERM.
+
+        The signal may also have ended a loader's workers. A process that has already begun the
+        step, or that has not received the signal, does not come to the meeting.
+        """
+        failure = None
+        try:
+            yield
+        except Exception as error:
+            failure = error
+        if terminated.is_set() and jax.process_count() > 1 and (failure or self._meetings_left > 0):
+            if not hosts.meet_at(self.step, MEETING_SECONDS):
+                self._meetings_left -= 1
+            elif self._processes.any(failure is not None):
+                self._may_rescue = True
+                raise TrainingInterruptedError(self.step) from failure
+        if failure is not None:
+            raise failure
 
     def _load(self, run: int, count: int) -> data.Batch:
         with self.reporters[run].session.terminated.interruptible(self.step):
@@ -232,4 +258,6 @@ def train(groups: Sequence[Lockstep], progress: Callable[[int], None] = lambda s
         for group in groups:
             with group.scope():
                 group.rescue()
+        if len(requests) == 1 and groups[0]._diverged:  # That came before the other error.
+            raise groups[0]._diverged[0]  # noqa: B904
         raise

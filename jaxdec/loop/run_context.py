@@ -16,7 +16,14 @@ from jax.experimental.compilation_cache import compilation_cache
 
 from jaxdec import storage
 from jaxdec.distributed import hosts, script, signals
-from jaxdec.errors import PeerLostError, TrainingDivergedError, TrainingInterruptedError
+from jaxdec.errors import (
+    CheckpointError,
+    FailedWhileStoppingError,
+    PeerLostError,
+    TrainingDivergedError,
+    TrainingInterruptedError,
+    print_warning,
+)
 from jaxdec.loop.data_order import Position
 from jaxdec.loop.divergence import NonFinite
 from jaxdec.loop.reporting.callback_runner import CallbackRunner
@@ -157,6 +164,10 @@ def no_gc_of_existing_objects() -> Iterator[None]:
         gc.unfreeze()
 
 
+# These errors say more about a run's state than a request to stop does.
+_OWN_ENDINGS = CheckpointError, PeerLostError, TrainingDivergedError, TrainingInterruptedError
+
+
 class Termination(threading.Event):
     """An event that is set when a run should stop early.
 
@@ -253,13 +264,33 @@ def stop_requests(run_data: RunData, checkpoints: Checkpoints | InMemory) -> Ite
             Sigterm(lambda: any(each.is_skipping for each in streams)) as terminated,
             deferred_interrupt(terminated) if is_saved else contextlib.nullcontext(),
         ):
-            yield terminated
+            with _stop_wins(terminated, run_data, checkpoints):
+                yield terminated
             stop_if(run_data.processes.any(terminated.is_set()))
         stop_if(terminated.is_set())
     except TrainingInterruptedError as error:
         if is_saved or error.is_on_hub:
             raise
         raise TrainingInterruptedError(error.step, is_saved=False) from None
+
+
+@contextlib.contextmanager
+def _stop_wins(
+    terminated: Termination, run_data: RunData, checkpoints: Checkpoints | InMemory
+) -> Iterator[None]:
+    """Reports an error after a request to stop as that stop, which may also have ended a loader."""
+    try:
+        yield
+    except Exception as error:
+        if not terminated.is_set() or isinstance(error, _OWN_ENDINGS):
+            raise
+        reason = f"{type(error).__name__}: {storage.short_message(error)}"
+        if run_data.processes.count > 1:
+            raise FailedWhileStoppingError(
+                f"{reason}, after SIGTERM; the same command resumes from the latest checkpoint"
+            ) from error
+        print_warning(f"after the request to stop, the run also failed with {reason}")
+        raise TrainingInterruptedError(checkpoints.latest_step() or 0) from error
 
 
 @contextlib.contextmanager

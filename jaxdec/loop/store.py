@@ -100,17 +100,17 @@ class Store:
         if folder is None:
             yield False
             return
-        summary = self._finished_summary(folder)
-        if summary is not None:
-            self._check_rules(folder, finished=True)
-            fingerprint.check_finished(self.run, folder, self)
-            self.run, self.summary = self._with_frozen(folder), summary
-            self.records = self.agreed(read_records(folder))
+        if self._read_finished(folder):
             yield True
             return
         config = self.run.config  # A peer has only now chosen its automatic local steps.
         self.on_each_disk(lambda: _make(folder), ConfigError)
-        with lock.locked(folder, self.on_each_disk):
+        with lock.locked(folder, self.on_each_disk) as has_waited:
+            if self._read_finished(folder):  # Another job may have finished it meanwhile.
+                yield True
+                return
+            if has_waited:
+                self._look_again()
             if not self.on_each_disk(lambda: workdir.check(folder, config), ConfigError):
                 before_creating()
             self.on_each_disk(lambda: workdir.create(folder, config), ConfigError)
@@ -127,6 +127,21 @@ class Store:
                 )
             self.run = self._with_frozen(folder)
             yield False
+
+    def _read_finished(self, folder: storage.Path) -> bool:
+        """Returns whether the run has finished. If so, it checks the run and reads its results."""
+        if (summary := self._finished_summary(folder)) is None:
+            return False
+        self._check_rules(folder, finished=True)
+        fingerprint.check_finished(self.run, folder, self)
+        self.run, self.summary = self._with_frozen(folder), summary
+        self.records = self.agreed(read_records(folder))
+        return True
+
+    def _look_again(self) -> None:
+        """Notices the checkpoints that another job has saved while this one waited for it."""
+        if self._newest() is not None:
+            self.source = None
 
     def start(self, note: Note) -> Start:
         """Returns the state of the newest checkpoint, or else of `source`, or else a new one."""

@@ -6,8 +6,12 @@ import functools
 import json
 import multiprocessing
 import os
+import signal
+import threading
+import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
+from multiprocessing.connection import Connection
 from typing import Any
 
 import cloudpickle
@@ -17,7 +21,8 @@ from rich.progress import track
 from jaxdec import storage
 from jaxdec.config import trust
 from jaxdec.console import screen, silenced
-from jaxdec.errors import ConfigError
+from jaxdec.distributed import signals
+from jaxdec.errors import ConfigError, TrainingInterruptedError
 from jaxdec.identity import own_modules
 from jaxdec.loop import batched
 from jaxdec.loop.run_context import keep_compiled
@@ -25,6 +30,7 @@ from jaxdec.run.processes import JAX_PROCESSES
 from jaxdec.run.program import Program
 from jaxdec.studies import rows, trials
 from jaxdec.trainer.experiment import Experiment
+from jaxdec.workdir import lock
 
 
 @dataclasses.dataclass
@@ -84,20 +90,39 @@ def train(
         shares.put(cores[job::jobs] or cores)
     # References between a config's fields may hold lambdas, which the pool cannot pickle.
     batches = [cloudpickle.dumps(alike) for alike in _grouped(requests, most)]
-    with ProcessPoolExecutor(jobs, context, _start_job, (shares, trust.granted)) as pool:
+    # The workers stop when `running` is closed, which a kill of this process does too.
+    until_closed, running = context.Pipe(duplex=False)
+    arguments = shares, trust.granted, lock.seen, until_closed
+    with (
+        signals.handled(signal.SIGTERM, lambda *_: running.close()),
+        ProcessPoolExecutor(jobs, context, _start_job, arguments) as pool,
+    ):
         started = [pool.submit(_job, batch, folder) for batch in batches]
         try:
             for future in track(
                 as_completed(started), "batches of runs", len(started), transient=True
             ):
                 yield cloudpickle.loads(future.result())
-        except BaseException:
+        except BaseException as error:
             pool.shutdown(wait=False, cancel_futures=True)
+            if running.closed or isinstance(error, TrainingInterruptedError):
+                running.close()
+                raise TrainingInterruptedError(None) from error
             raise
 
 
-def _start_job(shares: Any, trusted: set[str]) -> None:
+def _stop_after(pipe: Connection) -> None:
+    """Once `pipe` is closed, asks this process to stop. It saves first if it is training."""
+    pipe.poll(None)
+    while True:
+        os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(0.5)
+
+
+def _start_job(shares: Any, trusted: set[str], leases: Any, until_closed: Connection) -> None:
+    threading.Thread(target=_stop_after, args=[until_closed], daemon=True).start()
     trust.granted.update(trusted)  # The home folder may not be writable.
+    lock.seen.update(leases)
     if cores := shares.get():
         os.sched_setaffinity(0, cores)
     keep_compiled()
@@ -142,7 +167,7 @@ def _family(
         try:
             yield
         except ConfigError as error:
-            raise ConfigError(f"runs like {first.row['overrides']}: {error}") from error
+            raise type(error)(f"runs like {first.row['overrides']}: {error}") from error
 
     def trial(request: Request) -> trials.Trial:
         own = folder / request.row["workdir"]

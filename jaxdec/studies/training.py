@@ -267,4 +267,4 @@ def _naming(variant: str) -> Iterator[None]:
         with arguments.keyword_errors():
             yield
     except ConfigError as error:
-        raise ConfigError(f"variant {variant!r}: {error}") from error
+        raise type(error)(f"variant {variant!r}: {error}") from error

@@ -33,7 +33,7 @@ from jaxdec.studies import module_state, training_loss
 from jaxdec.studies.outcome import Outcome
 from jaxdec.trainer import trainer
 from jaxdec.trainer.experiment import Experiment
-from jaxdec.workdir import workdir
+from jaxdec.workdir import lock, workdir
 
 # Limits for one batch of runs: their number, and the parameters of all their nodes.
 MAX_RUNS = 32
@@ -235,6 +235,8 @@ def train(families: Sequence[Family], console: Console) -> Iterator[Sequence[Tri
                 finished[family, family.compiled_rate(trial)].append(trial)
             else:
                 simulated[family, family.compiled_rate(trial)].append(trial)
+    unfinished = [trial for _, trial in alone] + [x for each in simulated.values() for x in each]
+    lock.observe(trial.folder for trial in unfinished if trial.folder is not None)
     devices = [_Device(device) for device in _usable_devices()]
     batches = _divided([_Batch(*key, trials) for key, trials in simulated.items()], len(devices))
     single = [family for family, _ in alone] + [x.family for x in batches if len(batches) == 1]

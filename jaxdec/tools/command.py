@@ -19,7 +19,15 @@ from jaxdec.config import task
 from jaxdec.distributed import startup
 from jaxdec.distributed.launchers import Job
 from jaxdec.distributed.world import World
-from jaxdec.errors import EXIT_CODES, RETRY, ConfigError, exit_code, exit_now, print_error
+from jaxdec.errors import (
+    EXIT_CODES,
+    RETRY,
+    ConfigError,
+    TrainingInterruptedError,
+    exit_code,
+    exit_now,
+    print_error,
+)
 from jaxdec.tools import config_file, usage
 from jaxdec.tools.config_flags import split
 from jaxdec.trainer import epochs
@@ -163,7 +171,10 @@ def failures() -> Iterator[None]:
     except KeyboardInterrupt as error:
         _fail(f"interrupted; {error}" if error.args else "interrupted", 128 + signal.SIGINT)
     except OSError as error:
-        _fail(f"{error}; free disk space or fix the permissions, then rerun to resume", 1)
+        _fail(
+            f"{error}; free disk space or fix the permissions, then rerun to resume",
+            exit_code(error),
+        )
     except Exception as error:
         if not jax.distributed.is_initialized():
             raise
@@ -186,6 +197,6 @@ def _unraisable(
 def _fail(message: object, code: int = 2) -> NoReturn:
     warnings.simplefilter("ignore")  # Unfinished work would warn at interpreter shutdown.
     print_error(f"error: {message}")
-    if jax.distributed.is_initialized() and code != RETRY:
+    if jax.distributed.is_initialized() and not isinstance(message, TrainingInterruptedError):
         exit_now(code)
     sys.exit(code)

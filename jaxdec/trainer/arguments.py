@@ -121,7 +121,7 @@ def keyword_errors() -> Iterator[None]:
     try:
         yield
     except ConfigError as error:
-        raise ConfigError(re.sub(r"(--)?config\.(?!json)|--(?=workdir)", "", str(error))) from error
+        raise type(error)(re.sub(r"(--)?config\.(?!json)|--(?=workdir)", "", str(error))) from error
 
 
 def _parse_outer(outer: Any) -> tuple[dict[str, Any], Factory | None]:

@@ -1,4 +1,4 @@
-"""A lock that expires unless it is renewed, for buckets and for file systems without locks.
+"""A lock that expires unless it is renewed.
 
 The holder rewrites one small file regularly. Every write is conditional on the version that its
 writer has read, so of two jobs that write at once, only one succeeds. Each job measures durations
@@ -11,12 +11,8 @@ import threading
 import time
 from collections.abc import Iterator
 
-from etils import epy
-
 from jaxdec import storage
-
-with epy.lazy_imports():
-    import tensorstore as ts
+from jaxdec.workdir import versioned_file
 
 FILE = "lease"
 RENEW_SECONDS = 10.0
@@ -35,10 +31,8 @@ class Lease:
     """
 
     def __init__(self, folder: storage.Path, name: str):
-        spec = storage.tensorstore_spec(folder)
-        if not storage.is_remote(folder):
-            spec["file_io_locking"] = {"mode": "lockfile"}
-        self._store = ts.KvStore.open(spec).result()
+        kind = versioned_file.InBucket if storage.is_remote(folder) else versioned_file.OnDisk
+        self._file = kind(folder, FILE)
         self._folder, self._content = folder, f"{name}\n{secrets.token_hex(8)}\n".encode()
         self._trusted_until = 0.0
         self._is_lost = False
@@ -46,15 +40,14 @@ class Lease:
 
     def read(self) -> tuple[str, bytes]:
         """Returns the holder's name, which is empty if there is none, and the file's version."""
-        found = self._read()
-        return found.value.decode(errors="replace").partition("\n")[0], found.stamp.generation
+        content, version = self._file.read()
+        name = (content or b"").decode(errors="replace").partition("\n")[0]
+        return "" if content is None else name or "another run", version  # It is being written.
 
     def take(self, version: bytes) -> bool:
         """Writes the lease if its file still has `version`, and returns whether this job has it."""
         began = time.time()  # A monotonic clock stands still while the machine sleeps.
-        written = self._store.write(FILE, self._content, if_equal=version).result(EXPIRY_SECONDS)
-        # If the answer to a write is lost, the client repeats it, and the condition then fails.
-        if not written.generation and self._read().value != self._content:
+        if not self._file.replace(version, self._content):
             return False
         self._trusted_until = began + EXPIRY_SECONDS / 2
         return True
@@ -79,16 +72,13 @@ class Lease:
             ended.set()
             thread.join()
             with contextlib.suppress(OSError, ValueError):  # It then expires.
-                if (found := self._read()).value == self._content:
-                    version = found.stamp.generation
-                    self._store.write(FILE, None, if_equal=version).result(RENEW_SECONDS)
-
-    def _read(self) -> "ts.KvStore.ReadResult":
-        return self._store.read(FILE).result(EXPIRY_SECONDS)
+                content, version = self._file.read()
+                if content == self._content:
+                    self._file.delete(version)
 
     def _renew(self) -> None:
-        found = self._read()
-        if found.value != self._content or not self.take(found.stamp.generation):
+        content, version = self._file.read()
+        if content != self._content or not self.take(version):
             self._is_lost = True
 
     def _confirm(self, waits: bool) -> None:

@@ -1,30 +1,67 @@
-"""Lets one job at a time write a workdir or the folder of a sweep."""
+"""Lets one job at a time write a workdir or the folder of a sweep.
+
+A lease keeps out the jobs of all hosts. Many cluster file systems grant `flock` once per host, so
+that only tells whether a holder on the same host is alive.
+"""
 
 import contextlib
 import fcntl
+import functools
+import io
 import os
+import pathlib
 import platform
 import time
-from collections.abc import Callable, Iterator
-from typing import Any
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
 
 from jaxdec import storage
-from jaxdec.errors import ConfigError, print_warning
+from jaxdec.errors import WorkdirBusyError, print_warning
 from jaxdec.storage import as_checkpoint_error, retried
 from jaxdec.workdir import lease
 
 FILE = "lock"
+
+# When a version of a folder's lease was first seen, by the folder's absolute path.
+seen: dict[str, tuple[bytes, float]] = {}
+_files: weakref.WeakSet[io.FileIO] = weakref.WeakSet()
+
+
+def _close_files() -> None:
+    for file in _files:
+        file.close()
+
+
+os.register_at_fork(after_in_child=_close_files)  # A data loader's workers would keep the locks.
+
+
+class _Process(NamedTuple):
+    """The holder of a lease."""
+
+    name: str
+    host: str = ""  # Its name and boot id.
+    namespace: str = ""  # Containers on one host number their processes separately.
+    pid: str = ""
+
+    @classmethod
+    def own(cls) -> "_Process":
+        boot = namespace = ""
+        if platform.system() == "Linux":
+            boot = pathlib.Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+            namespace = os.readlink("/proc/self/ns/pid")
+        pid, host = str(os.getpid()), platform.node()
+        return cls(f"process {pid} on {host}", f"{host} {boot}", namespace, pid)
 
 
 @contextlib.contextmanager
 def locked(
     folder: storage.Path,
     on_each_disk: Callable[[Callable[[], Any], type[Exception]], Any] = lambda f, error: f(),
-) -> Iterator[None]:
-    """Locks a folder against other jobs.
+) -> Iterator[bool]:
+    """Locks a folder against other jobs, and yields whether it had to wait for one.
 
-    The lock of a killed job is free at once. A bucket or a file system without locks gets a lease
-    instead, and the next job waits until that has expired.
+    The lock of a killed job is free at once on the same host, and elsewhere once it has expired.
 
     Args:
       folder: The folder, which is created if necessary.
@@ -32,60 +69,83 @@ def locked(
         wait together, so that none seems to hang.
 
     Raises:
-      ConfigError: Another job holds the lock.
+      WorkdirBusyError: Another job still holds the lock after `lease.EXPIRY_SECONDS`.
     """
     with contextlib.ExitStack() as held:
-        waits = _acquire(folder, held)
-        while on_each_disk(lambda: next(waits, None), ConfigError):
+        waits, has_waited = _acquire(folder, held), False
+        while on_each_disk(lambda: next(waits, None), WorkdirBusyError):
+            has_waited = True
             time.sleep(lease.RENEW_SECONDS / 10)
-        yield
+        yield has_waited
+
+
+def observe(folders: Iterable[storage.Path]) -> None:
+    """Starts to time the leases of several folders, so that a killed study's expire together."""
+    for folder in folders:
+        with contextlib.suppress(OSError, ValueError):  # `locked` reports a failure.
+            _seconds_unchanged(folder, lease.Lease(folder, "").read()[1])
+
+
+def _seconds_unchanged(folder: storage.Path, version: bytes) -> float:
+    key, now = str(storage.absolute(folder)), time.monotonic()
+    if key not in seen or seen[key][0] != version:
+        seen[key] = version, now
+    return now - seen[key][1]
 
 
 def _acquire(folder: storage.Path, held: contextlib.ExitStack) -> Iterator[bool]:
     """Adds the folder's lock to `held`. Yields True whenever the caller has to wait."""
-    name = f"process {os.getpid()} on {platform.node()}"
-    if not storage.is_remote(folder) and _flock(folder, name, held):
-        return
-    action = f"locking {folder}"
+    process, action = _Process.own(), f"locking {folder}"
     with as_checkpoint_error(action):
-        own = lease.Lease(folder, name)
-    holder, version = retried(action, own.read)
-    if holder:
-        print_warning(
-            f"{folder} is locked by {holder}; waiting up to {lease.EXPIRY_SECONDS:g} s to see "
-            "whether that job has ended"
-        )
-        expiry = time.monotonic() + lease.EXPIRY_SECONDS
-        while time.monotonic() < expiry and retried(action, own.read)[1] == version:
-            yield True
-    # This fails if the holder has renewed or freed the lease, or if another job was faster.
-    if not retried(action, lambda: own.take(version)):
-        raise _in_use(folder, retried(action, own.read)[0] or holder)
-    held.enter_context(own.kept())
+        file = None if storage.is_remote(folder) else held.enter_context(_opened(folder))
+        own = lease.Lease(folder, "\t".join(process))
+    deadline, is_told = time.monotonic() + lease.EXPIRY_SECONDS, False
+    while True:
+        has_flock = None if file is None else _flock(file)
+        text, version = retried(action, own.read)
+        holder, age = _Process(*text.split("\t")[:4]), _seconds_unchanged(folder, version)
+        is_free = not text or age >= lease.EXPIRY_SECONDS or _has_died(holder, process, has_flock)
+        if is_free and has_flock is not False:
+            if retried(action, functools.partial(own.take, version)):
+                held.enter_context(own.kept())
+                return
+        elif time.monotonic() >= deadline and (age == 0 or has_flock is False):
+            raise WorkdirBusyError(
+                f"--workdir={folder} is in use by {holder.name or 'another run'}; wait for it, or "
+                "use another --workdir"
+            )
+        elif not is_told:
+            is_told = True
+            print_warning(
+                f"{folder} is locked by {holder.name or 'another run'}; waiting about "
+                f"{lease.EXPIRY_SECONDS:g} s for that job to end"
+            )
+        yield True
 
 
-def _flock(folder: storage.Path, name: str, held: contextlib.ExitStack) -> bool:
-    """Adds a lock of the file system to `held`, or returns False if that has no locks."""
-    path = folder / FILE
-    with as_checkpoint_error(f"writing {path}"):
-        folder.mkdir(parents=True, exist_ok=True)
-        # Unbuffered, so that closing it does not repeat a write that has failed.
-        file = held.enter_context(open(path, "ab+", buffering=0))  # noqa: SIM115
+def _opened(folder: storage.Path) -> io.FileIO:
+    folder.mkdir(parents=True, exist_ok=True)
+    _files.add(file := io.FileIO(folder / FILE, "a"))
+    return file
+
+
+def _flock(file: io.FileIO) -> bool | None:
+    """Returns whether the file system has granted its lock, or None if it has no locks."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError as error:
-        file.seek(0)
-        raise _in_use(folder, file.read().decode(errors="replace").strip()) from error
-    except OSError:
-        return False
-    with as_checkpoint_error(f"writing {path}"):
-        file.truncate(0)
-        file.write(f"{name}\n".encode())
+    except OSError as error:
+        return False if isinstance(error, BlockingIOError) else None
     return True
 
 
-def _in_use(folder: storage.Path, holder: str) -> ConfigError:
-    return ConfigError(
-        f"--workdir={folder} is in use by {holder or 'another run'}; wait for it, or use another "
-        "--workdir"
-    )
+def _has_died(holder: _Process, own: _Process, has_flock: bool | None) -> bool:
+    """Returns whether the holder of a lease is known to be gone, which only its host can tell."""
+    if holder.host != own.host:
+        return False
+    if has_flock is not None:
+        return has_flock
+    try:
+        os.kill(int(holder.pid), 0)
+    except OSError as error:
+        return isinstance(error, ProcessLookupError) and holder.namespace == own.namespace
+    return False

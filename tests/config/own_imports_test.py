@@ -8,6 +8,7 @@ import pytest
 import jaxdec
 from jaxdec.config import task
 from jaxdec.errors import ConfigError
+from tests.support import runs
 
 CONFIG = """
 import jaxdec, own_net
@@ -81,3 +82,31 @@ def test_a_file_does_not_hide_an_installed_package(tmp_path):
     for name in ("json", "optax", "jaxdec"):
         (folder / f"{name}.py").write_text("raise ImportError")
     assert model_of(folder) == "sgd"
+
+
+TRAINABLE = """
+import numpy as np, jaxdec, own_net
+
+def get_config():
+    return jaxdec.default_config()
+
+def task(config):
+    return jaxdec.Task(np.zeros(own_net.SIZE, "f"), lambda w, x: w.sum(), train=np.ones(128, "f"))
+"""
+
+
+@pytest.mark.slow
+def test_a_run_that_named_its_config_by_a_relative_path_exports_from_any_folder(
+    tmp_path, monkeypatch
+):
+    (folder := tmp_path / "project").mkdir()
+    (folder / "own_net.py").write_text("SIZE = 3")
+    (folder / "config.py").write_text(TRAINABLE)
+    monkeypatch.chdir(folder)
+    flags = "--config=config.py", "--workdir=run", "--config.steps=1"
+    assert runs.call("train", *flags).returncode == 0
+    del sys.modules["own_net"]
+    monkeypatch.chdir(tmp_path)
+    done = runs.call("export", "project/run", "model")
+    assert done.returncode == 0, done.stderr
+    assert jaxdec.load("project/run").model.shape == (3,)

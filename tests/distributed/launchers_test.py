@@ -161,3 +161,22 @@ def test_the_pmi_variables_of_srun_or_of_one_process_change_nothing():
     assert find(Job(), SLURM | {"PMI_SIZE": "4", "PMI_RANK": "0"}) == find(Job(), SLURM)
     alone = {"PMI_SIZE": "1", "PMI_RANK": "0", "PALS_RANKID": "0"}
     assert launchers.several_processes(alone) is None
+
+
+TORCHRUN = {"WORLD_SIZE": "8", "RANK": "5", "MASTER_ADDR": "first", "MASTER_PORT": "29500"}
+
+
+@pytest.mark.parametrize("outer", [{}, SLURM], ids=["alone", "once on each host of a Slurm job"])
+def test_the_ranks_of_torchrun_join_one_job_on_a_port_of_their_own(outer):
+    job = find(Job(), outer | TORCHRUN)
+    host, port = job.coordinator.split(":")
+    assert (host, job.processes, job.process) == ("first", 8, 5)
+    assert port != "29500"
+    assert launchers.several_processes(outer | TORCHRUN) == "WORLD_SIZE=8"
+
+
+def test_a_program_in_the_shell_of_srun_runs_alone_and_the_tasks_of_srun_do_not():
+    shell = SLURM | {"SLURM_PTY_PORT": "1", "SLURM_PROCID": "0", "SLURM_TASK_PID": "1"}
+    assert (find(Job(), shell), launchers.several_processes(shell)) == (None, None)
+    for task in ({"SLURM_TASK_PID": str(os.getpid())}, {"SLURM_PROCID": "1"}):
+        assert find(Job(), shell | task).processes == 4

@@ -16,7 +16,7 @@ from jaxdec.loop.reporting.metrics import read_records
 from jaxdec.studies import rows
 from jaxdec.tools.launch import job_files
 from tests import STARTUP
-from tests.support import runs, slurm
+from tests.support import offline_wandb, runs, slurm
 from tests.support.cluster import Cluster, require, until
 from tests.support.cluster_commands import FLAGS, README, STEPS
 from tests.support.wheels import install, python, wheel
@@ -164,6 +164,7 @@ jaxdec.fit(
     log_every=2,
     batch_size=8,
     workdir="run",
+    wandb=os.environ.get("WANDB_PROJECT"),
 )
 """
 
@@ -194,6 +195,23 @@ def test_preempted_mpi_workers_save_and_are_requeued(engine, hosts, partition, c
     step = int(re.search(r"SIGTERM at step (\d+); the state is saved", output)[1])
     assert 0 < step < 1000
     assert f"from the checkpoint of step {step}" in output
+    assert runs.summary(tmp_path / "run")["processes"] == 2
+
+
+@pytest.mark.weekly(reason="wandb_test.py ends the service of W&B in one process")
+@pytest.mark.release
+def test_a_job_whose_notice_also_reaches_wandb_saves_and_is_requeued(cluster, tmp_path):
+    """With proctrack/linuxproc, Slurm signals all the descendants of a task."""
+    cluster.environment |= offline_wandb.variables(tmp_path) | {"WANDB_PROJECT": "project"}
+    number, _ = _start_training(cluster, tmp_path, "spmd")
+    _submit(cluster, tmp_path, "sbatch --partition=urgent --nodes=4 --exclusive --wrap=true")
+    output = _finish(cluster, tmp_path, number)
+    print(output)
+    assert slurm.job(cluster, number)["Restarts"] == "1"
+    assert output.count("W&B failed") == 1
+    step = int(re.search(r"SIGTERM at step (\d+); the state is saved", output)[1])
+    assert f"from the checkpoint of step {step}" in output
+    assert list(_losses(tmp_path / "run")) == list(range(2, 1001, 2))
     assert runs.summary(tmp_path / "run")["processes"] == 2
 
 

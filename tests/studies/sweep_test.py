@@ -25,6 +25,7 @@ from jaxdec.loop import batched, idle_devices, lockstep
 from jaxdec.studies import rows, sweep_runs, workdirs
 from jaxdec.tools import sweep as sweeps
 from jaxdec.trainer.trainer import train_and_evaluate
+from jaxdec.workdir import lease
 from jaxdec.workdir.lock import locked
 from tests import ROOT
 from tests.support import runs
@@ -538,11 +539,12 @@ def test_a_variant_selects_its_runs_which_keep_their_keys():
         sweeps.read("cifar10:vgg")
 
 
-def test_two_processes_cannot_share_a_sweep(tmp_path):
+def test_two_processes_cannot_share_a_sweep(tmp_path, monkeypatch):
     read([{}])
     with locked(tmp_path / "w"):
+        monkeypatch.setattr(lease, "EXPIRY_SECONDS", 0)
         done = runs.call("sweep", "--config=mine.py", "--workdir=w")
-        assert (done.returncode, "is in use" in done.stderr) == (2, True)
+        assert (done.returncode, "is in use" in done.stderr) == (75, True)
     assert os.listdir("w") == ["lock"]
 
 

@@ -14,19 +14,11 @@ import pytest
 
 import jaxdec
 from jaxdec.errors import ConfigError
-from tests.support import runs
+from jaxdec.workdir import stored
+from tests.support import gpus, offline_wandb, runs
 
 pytestmark = pytest.mark.slow
 
-ISOLATED = {
-    "WANDB_MODE": "offline",
-    "WANDB_ERROR_REPORTING": "false",
-    "WANDB_SILENT": "true",
-    # These keep the client from probing the machine, and a cloud's metadata server.
-    "WANDB_X_DISABLE_STATS": "true",
-    "WANDB_X_DISABLE_META": "true",
-    "WANDB_X_DISABLE_MACHINE_INFO": "true",
-}
 CONFIG = """
 import numpy as np, jaxdec
 
@@ -46,9 +38,8 @@ def task(config):
 def wandb(tmp_path, monkeypatch):
     """The client, with all its files in the test's folder."""
     monkeypatch.chdir(tmp_path)
-    folders = {f"WANDB_{x}DIR": str(tmp_path) for x in ("", "CACHE_", "CONFIG_", "DATA_")}
     others = {name: x for name, x in os.environ.items() if not name.startswith("WANDB_")}
-    with mock.patch.dict(os.environ, others | folders | ISOLATED, clear=True):
+    with mock.patch.dict(os.environ, others | offline_wandb.variables(tmp_path), clear=True):
         import wandb
 
         yield wandb
@@ -173,3 +164,33 @@ def test_a_missing_package_is_named(tmp_path, monkeypatch):
     with pytest.raises(ConfigError, match=r"pip install 'jaxdec\[wandb\]'"):
         fit(tmp_path / "run")
     assert not (tmp_path / "run").exists()
+
+
+KILLS_SERVICE = """
+import signal, numpy as np, psutil, jaxdec
+from tests.support.waiting import wait_until
+
+jaxdec.initialize()
+
+def end_service(progress):
+    if progress.step == 2:
+        (service,) = (x for x in psutil.Process().children() if x.name() == "wandb-core")
+        service.kill()
+        wait_until(lambda: service.status() == psutil.STATUS_ZOMBIE)
+    if progress.step == 40:
+        signal.raise_signal(signal.SIGTERM)
+
+fields = dict(nodes=2, batch_size=8, steps=99, log_every=1, eval_every=2, callbacks=[end_service])
+loss, ones = lambda w, x: ((w - x) ** 2).mean(), np.ones(64, "f")
+jaxdec.fit(np.zeros((), "f"), loss, train=ones, workdir="run", wandb="project", **fields)
+"""
+
+
+@pytest.mark.usefixtures("wandb")
+def test_the_end_of_its_service_costs_one_warning_and_a_stop_still_saves(tmp_path):
+    (output,) = gpus.run_job("-c", KILLS_SERVICE, processes=1, code=75)
+    last = max(stored.steps(tmp_path / "run"))
+    logged = [x["step"] for x in runs.records(tmp_path / "run") if "train/loss" in x]
+    assert last >= 40
+    assert logged == list(range(1, last + 1))
+    assert output.count("W&B failed") == 1

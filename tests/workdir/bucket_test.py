@@ -27,7 +27,6 @@ EMULATOR = {
     "NO_GCE_CHECK": "true",
     "GCSFS_NO_TELEMETRY": "1",
     "GCSFS_EXPERIMENTAL_ZB_HNS_SUPPORT": "false",
-    "EPATH_USE_TF": "0",
 }
 
 
@@ -99,12 +98,16 @@ jaxdec.fit(**placements.arguments(**fields))
 """
 
 FORBIDDEN = """
-import pytest
+import importlib.util, pytest
+from etils import epath
 from jaxdec import errors, storage
 from jaxdec.workdir import stored
 
+find = importlib.util.find_spec  # TensorFlow seems to be installed, but cannot be used.
+importlib.util.find_spec = lambda name, *rest: name == "tensorflow" or find(name, *rest)
 storage.RETRY_SECONDS = ()
 folder = storage.path("gs://bucket/a")
+assert epath.Path("gs://bucket/a/config.json").exists()  # Orbax makes such paths.
 assert sorted(stored.steps(folder)) == [4]
 for part in ("a/checkpoints", "a/checkpoints/4", "a/nodes"):
     storage.path("gs://bucket/forbidden").write_text(part)
@@ -169,8 +172,8 @@ def test_a_second_job_is_refused_and_one_starts_after_a_kill(cluster):
     first, second = cluster.hosts
     job = _holding(first, runs.HANGS)
     second.path("/tmp/finish").touch()
-    output = second.run("python", "-c", JOB, str(runs.HANGS), code=1)
-    assert re.search(r"ConfigError: .* is in use by process \d+ on host0; wait for it", output)
+    output = second.run("python", "-c", JOB, "60", code=1)
+    assert re.search(r"WorkdirBusyError: .* is in use by process \d+ on host0; wait for it", output)
     job.send_signal(signal.SIGKILL)
     output = second.run("python", "-c", JOB, "5")
     assert re.search(r"(?s)is locked by .* on host0; waiting .*checkpoint of step 2", output)

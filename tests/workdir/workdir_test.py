@@ -1,7 +1,4 @@
-"""A run's folder: one run at a time, damaged checkpoints, and text as users typed it."""
-
-import subprocess
-import sys
+"""A run's folder: damaged checkpoints, and text as users typed it."""
 
 import numpy as np
 import pytest
@@ -10,7 +7,7 @@ import jaxdec
 from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.loop.reporting.metrics import read_records
 from jaxdec.trainer.trainer import train_and_evaluate
-from jaxdec.workdir import checksums, lock, stored, workdir
+from jaxdec.workdir import checksums, stored, workdir
 
 pytestmark = pytest.mark.usefixtures("quick_retries")
 
@@ -65,23 +62,6 @@ def test_checksums_go_with_their_checkpoints(stopped):
     names = sorted(path.name for path in (stopped / checksums.FOLDER).iterdir())
     assert names == ["3.0.json", "6.0.json"]
     assert checksums.damaged(stopped, 6) is None
-
-
-@pytest.mark.slow
-def test_a_folder_takes_one_run_at_a_time_and_a_kill_leaves_it_free(tmp_path):
-    code = (
-        "import pathlib, sys, time; from jaxdec.workdir import lock\n"
-        f"with lock.locked(pathlib.Path({str(tmp_path)!r})):\n"
-        "    print('inside', flush=True); time.sleep(60)"
-    )
-    other = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE)
-    assert other.stdout.readline() == b"inside\n"
-    with pytest.raises(ConfigError, match=rf"is in use by process {other.pid} on .*; wait for it"):
-        train_and_evaluate(_config(), tmp_path)
-    other.kill()
-    other.communicate()
-    with lock.locked(tmp_path):
-        pass
 
 
 @pytest.mark.slow

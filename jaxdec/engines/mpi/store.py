@@ -84,6 +84,10 @@ class MpiStore(Store):
         strict, elastic = not self._is_recovering, self.run.settings.elastic
         return find_latest(self._world, folder, strict=strict, elastic=elastic, before=before)
 
+    def _look_again(self) -> None:
+        self._saved = super()._newest()
+        super()._look_again()
+
     def _newest(self) -> Saved | None:
         return self._saved
 

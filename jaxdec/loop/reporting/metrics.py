@@ -5,6 +5,7 @@ import io
 import itertools
 import json
 import math
+import pathlib
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -20,6 +21,7 @@ from jaxdec.config.task import Lines
 from jaxdec.console import ProgressBar
 from jaxdec.distributed import job_file
 from jaxdec.distributed.placement import Placement
+from jaxdec.loop.reporting.optional_logger import OptionalLogger
 from jaxdec.run.tasks.objective import WEIGHT
 from jaxdec.storage import as_checkpoint_error, read_if_exists, write_whole
 from jaxdec.workdir import events
@@ -215,7 +217,7 @@ class RunLog:
     ):
         self._folder = folder
         self._console = console
-        self._board = board
+        self._board, self._tensorboard = board, OptionalLogger("TensorBoard's event file")
         self.quiet = quiet
         self.amend: Callable[[int, Mapping[str, Any]], Mapping[str, Any]] = lambda step, x: x
         self.learning_rate: Callable[[int], float | None] = lambda step: None
@@ -244,7 +246,7 @@ class RunLog:
                 self._outputs.enter_context(open(each, "ab", buffering=0))  # noqa: SIM115
                 for each in (path, self._mirror.folder / events.file_name())
             )
-        _append(self._events, events.header(start + 1 if self.history or every else None), start)
+        self._to_tensorboard(events.header(start + 1 if self.history or every else None), start)
 
     def flush(self) -> None:
         """Uploads the logged metrics if the workdir is in Cloud Storage.
@@ -321,7 +323,7 @@ class RunLog:
     def text(self, step: int, name: str, content: Callable[[], str]) -> None:
         """Shows the result of `content` in TensorBoard."""
         if self._writes:
-            _append(self._events, events.text(step, name, content()), step)
+            self._to_tensorboard(events.text(step, name, content()), step)
 
     def evaluation(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Logs the evaluation at `step`. Each metric is a scalar, a value per node, or `Lines`."""
@@ -372,9 +374,14 @@ class RunLog:
         self.history.append(marked)
         if self._writes:
             _append(self._file, json.dumps(with_null(marked)).encode() + b"\n", step)
-            _append(self._events, events.scalars(record), step)
+            self._to_tensorboard(events.scalars(record), step)
         if self._board is not None:
             self._board(record)
+
+    def _to_tensorboard(self, content: bytes, step: int) -> None:
+        if not self._tensorboard.has_failed:
+            with self._tensorboard.may_fail():
+                _append(self._events, content, step)
 
     def has_evaluation(self, step: int) -> bool:
         """Returns whether an evaluation after `step` steps is recorded, and not outdated."""
@@ -395,6 +402,7 @@ class RunLog:
 def _append(file: io.FileIO, content: bytes, step: int) -> None:
     """Writes all of `content` to an unbuffered file, or raises `CheckpointError`."""
     with as_checkpoint_error(f"writing {file.name} at step {step}"):
+        storage.check_may_write(pathlib.Path(file.name))
         while content:
             content = content[file.write(content) :]
 

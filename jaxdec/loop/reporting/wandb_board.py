@@ -13,6 +13,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec.loop.reporting.metrics import LOGGED, OUTDATED, read_records
+from jaxdec.loop.reporting.optional_logger import OptionalLogger
 
 Record = dict[str, Any]
 
@@ -28,8 +29,31 @@ def logging(
     """Yields a function that logs the records of a run that continues after `start` steps.
 
     They go to the script's own W&B run if it has one, which is left open. Otherwise each workdir
-    has one W&B run.
+    has one W&B run. A failure of W&B gives a warning.
     """
+    logger = OptionalLogger("W&B")
+
+    def log(record: Record) -> None:
+        if not logger.has_failed:
+            with logger.may_fail():
+                board.log(record)
+
+    with contextlib.ExitStack() as stack:
+        with logger.may_fail():
+            board = _open(
+                project, folder, config, start, lambda f: stack.push(logger.may_fail()(f))
+            )
+        yield log
+
+
+def _open(
+    project: str,
+    folder: storage.Path,
+    config: ConfigDict,
+    start: int,
+    at_exit: Callable[[Callable[..., None]], object],
+) -> "_Board":
+    """Starts or joins a W&B run. What ends it is given to `at_exit`, as for `ExitStack.push`."""
     import wandb
 
     if not (id_file := folder / "wandb_id").exists():
@@ -46,18 +70,17 @@ def logging(
         save_code=False,  # An account may upload the script and the git diff by default.
         settings=wandb.Settings(console="off"),  # Tracebacks quote the source.
     )
-    with contextlib.ExitStack() as stack:
-        if active is None and wandb.run is run:  # A run with reinit="create_new" is not wandb.run.
-            stack.push(lambda raised, *_: run.finish(exit_code=int(raised is not None)))
-            note = pathlib.Path(run.settings.wandb_dir, f"{run_id}.step")
-            board = _Board(run, "", start, note if run.settings.mode == "offline" else None)
-        else:
-            board = _Board(run, _join(run, folder.name, run_id, settings), start, None)
-        stack.callback(board.commit)
-        for record in read_records(folder):
-            if board.known < record["step"] <= start:
-                board.log({name: x for name, x in record.items() if name not in (LOGGED, OUTDATED)})
-        yield board.log
+    if active is None and wandb.run is run:  # A run with reinit="create_new" is not wandb.run.
+        at_exit(lambda raised, *_: run.finish(exit_code=int(raised is not None)))
+        note = pathlib.Path(run.settings.wandb_dir, f"{run_id}.step")
+        board = _Board(run, "", start, note if run.settings.mode == "offline" else None)
+    else:
+        board = _Board(run, _join(run, folder.name, run_id, settings), start, None)
+    at_exit(lambda *_: board.commit())
+    for record in read_records(folder):
+        if board.known < record["step"] <= start:
+            board.log({name: x for name, x in record.items() if name not in (LOGGED, OUTDATED)})
+    return board
 
 
 def _without_source(config: ConfigDict) -> Record:
