@@ -121,6 +121,7 @@ def test_a_sweep_starts_its_jobs_on_macos(monkeypatch):
     for name in ("sched_getaffinity", "sched_setaffinity"):
         monkeypatch.delattr(os, name, raising=False)
     monkeypatch.setattr(sweep_runs, "keep_compiled", started := mock.Mock())
+    monkeypatch.setattr(sweep_runs, "_stop_after", mock.Mock())  # It would end this process.
 
     def pool(jobs, context, start, arguments):
         for _ in range(jobs):

@@ -20,8 +20,10 @@ def read_fields(config: ConfigDict, found: reads.Reads) -> set[str]:
     return {x for x in own if (x.rpartition(".")[2], repr(config[x])) in found}
 
 
-def check(config: ConfigDict, path: str, read: set[str], given: Collection[str]) -> None:
-    """Checks the config of the file `path`, which has `read` some of its own fields.
+def check(
+    config: ConfigDict, path: str, read: set[str], idle: Collection[str], given: Collection[str]
+) -> None:
+    """Checks the config of the file `path`, which has `read` some fields, and left others `idle`.
 
     Flags or a sweep have set the fields `given`. If the file has a task, the misplaced fields that
     are left for it to read go into `config.task.unread`.
@@ -30,7 +32,7 @@ def check(config: ConfigDict, path: str, read: set[str], given: Collection[str])
       ConfigError: The task of an imported config or a setting would be lost.
     """
     # The file has read these before any override, which only a reference would follow.
-    unused = _unused(config, read - set(given))
+    unused = [x for x in unused_fields(config, read - set(given)) if x in idle or x in given]
     if config.task.file is not None:
         lost = (x for x in unused if reads.is_misplaced(x) and not _is_applied(config, x))
         config.task.unread = tuple(x for x in lost if "." not in x) or None
@@ -56,7 +58,7 @@ def check(config: ConfigDict, path: str, read: set[str], given: Collection[str])
             warn(f"{unread}; if you mean config.{meant[0]}, set that")
 
 
-def _unused(config: ConfigDict, read: set[str]) -> list[str]:
+def unused_fields(config: ConfigDict, read: set[str]) -> list[str]:
     """Returns the user's own fields that are not `read`, and to which no reference leads."""
     flat = fields.flat(config)
     used = {x for x in flat if x in FIELDS or x.startswith(_PASSED_ON)} | read

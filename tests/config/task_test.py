@@ -71,7 +71,7 @@ def test_it_trains_is_swept_exported_and_loaded(mine, plots):
     assert {"eval/absolute", "eval/absolute_nodes", "eval/bias"} <= summary.keys()
     assert pathlib.Path("run/plots/absolute.png").exists()
     saved = json.loads(pathlib.Path("run/config.json").read_text())["task"]
-    assert saved == {"file": "mine.py", "source": MINE}
+    assert saved == {"file": "mine.py", "source": MINE, "unread": None}
     lines = sweep.sweep(sweep.read("mine.py"), mine / "swept")
     assert lines[0]["eval/loss"] == pytest.approx(summary["eval/loss"], rel=1e-5)
     assert lines[1]["eval/absolute"] != lines[0]["eval/absolute"]

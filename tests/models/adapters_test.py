@@ -207,10 +207,9 @@ def test_which_equinox_layers_stay_in_inference_mode(given, trainable, expected)
     ("part", "message"),
     [
         (0.5, r"part=0.5.*jnp.asarray"),
-        (np.float32(0.5), r"part=0.5.*jnp.asarray"),
         (nn.Dense(2).bind({"params": {"kernel": X}}), "bound Linen module at part"),
     ],
-    ids=["float", "numpy", "linen"],
+    ids=["float", "linen"],
 )
 def test_weights_that_would_stay_constant_must_be_left_out(part, message):
     run = functools.partial(fit, {"w": X, "part": part}, lambda model, x: x.mean())

@@ -17,7 +17,9 @@ replace() {
   echo "$2" >"/run/${1##*/}"
   mount --bind "/run/${1##*/}" "$1"
 }
-replace /proc/sys/kernel/random/boot_id "$(cat /proc/sys/kernel/random/uuid)"
+# A host of the same name is the same host, on which a killed job's lease is free at once.
+boot=$(md5sum <<<"$name" | sed -E 's/(.{8})(.{4})(.{4})(.{4})(.{12}).*/\1-\2-\3-\4-\5/')
+replace /proc/sys/kernel/random/boot_id "$boot"
 replace /etc/hosts "$table"
 replace /etc/nsswitch.conf $'passwd: files\ngroup: files\nhosts: files'
 

@@ -129,18 +129,22 @@ def test_a_stranger_s_code_runs_only_once_it_is_trusted(source, as_user):
 
 
 @pytest.mark.parametrize(
-    ("change", "message"),
+    ("change", "record", "message"),
     [
-        ({"file": "run/mine.py"}, "--trust_code"),  # The modules in that folder could be imported.
-        ({"source": f"{TASK}\nprint()"}, "--trust_code"),
-        ({"source": None}, "lacks task.source"),
+        # The modules in that folder could be imported.
+        ({"file": "run/mine.py"}, {"task_file": "moved.py"}, "--trust_code"),
+        ({}, {"task_file": "run/mine.py"}, "--trust_code"),
+        ({"source": f"{TASK}\nprint()"}, {}, "--trust_code"),
+        ({"source": None}, {}, "lacks task.source"),
     ],
-    ids=["path", "source", "only a path"],
+    ids=["path", "recorded path", "source", "only a path"],
 )
-def test_an_edited_config_is_not_trusted(change, message, as_user):
+def test_an_edited_config_is_not_trusted(change, record, message, as_user):
     train(TASK)
+    shutil.copy("mine.py", "run")
     saved = json.loads((path := pathlib.Path("run/config.json")).read_text())
-    path.write_text(json.dumps(saved | {"task": saved["task"] | change}))
+    saved |= {"task": saved["task"] | change, "jaxdec": saved["jaxdec"] | record}
+    path.write_text(json.dumps(saved))
     as_user("author")
     with pytest.raises(ConfigError, match=message):
         jaxdec.load("run")

@@ -100,21 +100,34 @@ def test_sigterm_outlasts_the_recovery_from_a_lost_worker():
             assert terminated.is_set() == expected
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs Linux")
-@pytest.mark.parametrize("name", ["metrics.jsonl", "events.out"])
-def test_a_full_disk_is_reported_at_its_step_and_the_run_resumes(name, tmp_path):
+def fills(prefix):
+    """Returns a callback after which every write to the file fails from step 7 on."""
+
     def fill(progress):
-        """Makes every further write to the file fail."""
         for link in pathlib.Path("/proc/self/fd").iterdir() if progress.step == 6 else ():
             with contextlib.suppress(FileNotFoundError):  # A background save closes its files.
-                if os.readlink(link).startswith(str(tmp_path / name)):
+                if os.readlink(link).startswith(str(prefix)):
                     with open("/dev/full", "wb") as full:
                         os.dup2(full.fileno(), int(link.name))
 
+    return fill
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs Linux")
+def test_a_run_goes_on_without_its_event_file(tmp_path, capsys):
+    callbacks = [fills(tmp_path / "events.out")]
+    result = fit(callbacks=callbacks, steps=10, log_every=1, workdir=tmp_path)
+    assert list(result.history["train/loss"]) == list(range(1, 11))
+    assert capsys.readouterr().err.count("event file failed ([Errno 28] No space left") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs Linux")
+def test_a_full_disk_is_reported_at_its_step_and_the_run_resumes(tmp_path):
     fields = dict(steps=10, log_every=1, checkpoint_every=4, workdir=tmp_path)
-    with pytest.raises(CheckpointError, match=rf"^writing \S+/{name}\S* at step 7 .*No space.*$"):
-        fit(callbacks=[fill], **fields)
+    with pytest.raises(CheckpointError, match=r"^writing \S+/metrics.jsonl at step 7 .*No space"):
+        fit(callbacks=[fills(tmp_path / "metrics.jsonl")], **fields)
     result = fit(**fields)
     np.testing.assert_allclose(result.model, 2 - 2 * 0.9**10, 1e-5)
     board = EventAccumulator(str(tmp_path)).Reload()

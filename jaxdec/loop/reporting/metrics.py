@@ -246,7 +246,7 @@ class RunLog:
                 self._outputs.enter_context(open(each, "ab", buffering=0))  # noqa: SIM115
                 for each in (path, self._mirror.folder / events.file_name())
             )
-        self._to_tensorboard(events.header(start + 1 if self.history or every else None), start)
+        self._to_tensorboard(events.header(start + 1 if self.history or every else None))
 
     def flush(self) -> None:
         """Uploads the logged metrics if the workdir is in Cloud Storage.
@@ -323,7 +323,7 @@ class RunLog:
     def text(self, step: int, name: str, content: Callable[[], str]) -> None:
         """Shows the result of `content` in TensorBoard."""
         if self._writes:
-            self._to_tensorboard(events.text(step, name, content()), step)
+            self._to_tensorboard(events.text(step, name, content()))
 
     def evaluation(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Logs the evaluation at `step`. Each metric is a scalar, a value per node, or `Lines`."""
@@ -373,15 +373,16 @@ class RunLog:
         step, marked = record["step"], {**record, **(marks or {})}
         self.history.append(marked)
         if self._writes:
-            _append(self._file, json.dumps(with_null(marked)).encode() + b"\n", step)
-            self._to_tensorboard(events.scalars(record), step)
+            with as_checkpoint_error(f"writing {self._file.name} at step {step}"):
+                _append(self._file, json.dumps(with_null(marked)).encode() + b"\n")
+            self._to_tensorboard(events.scalars(record))
         if self._board is not None:
             self._board(record)
 
-    def _to_tensorboard(self, content: bytes, step: int) -> None:
+    def _to_tensorboard(self, content: bytes) -> None:
         if not self._tensorboard.has_failed:
             with self._tensorboard.may_fail():
-                _append(self._events, content, step)
+                _append(self._events, content)
 
     def has_evaluation(self, step: int) -> bool:
         """Returns whether an evaluation after `step` steps is recorded, and not outdated."""
@@ -399,12 +400,11 @@ class RunLog:
         return "  ".join(f"{label} {self._latest[label]:.4g}" for label in labels)
 
 
-def _append(file: io.FileIO, content: bytes, step: int) -> None:
-    """Writes all of `content` to an unbuffered file, or raises `CheckpointError`."""
-    with as_checkpoint_error(f"writing {file.name} at step {step}"):
-        storage.check_may_write(pathlib.Path(file.name))
-        while content:
-            content = content[file.write(content) :]
+def _append(file: io.FileIO, content: bytes) -> None:
+    """Writes all of `content` to an unbuffered file."""
+    storage.check_may_write(pathlib.Path(file.name))
+    while content:
+        content = content[file.write(content) :]
 
 
 def _scores(record: Mapping[str, Any]) -> list[tuple[str, str]]:
