@@ -179,6 +179,12 @@ def single_device_options(settings: Settings, platform: str) -> compiler.Options
     mesh, and would keep the config from being simulated.
     """
     ours = compiler.options(platform)
+    if (
+        platform == "cpu"
+        and settings.has_references
+        and "cpu_rewrites" not in settings.disable_passes
+    ):
+        ours = ours | compiler.LEAF_BY_LEAF
     theirs = compiler.parse(settings.compiler_options)
     chosen = {name: theirs.get(name, value) for name, value in ours.items()}
     return _deterministic(settings, platform) | chosen

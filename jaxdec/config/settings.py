@@ -289,16 +289,7 @@ class Settings:
         if self.has_references:  # The compiled step must know each node's neighbours.
             return False
         rounds = len(self.topology.distinct_phases)
-        if self.graphs is not None or self.has_masses or rounds > self.max_executables:
-            return True
-        # Other algorithms may choose their rounds themselves, or read the graph.
-        known = (*algorithms.table.BUILTIN, *algorithms.outer.NAMES, factories.DECENTRALIZED)
-        return (
-            rounds > 1
-            and any(name in self.topology.name for name in ("drop_links(", "random_matching("))
-            and (self.outer if self.sync else self.algorithm).name in known
-            and "shared_executables" not in self.disable_passes
-        )
+        return self.graphs is not None or self.has_masses or rounds > self.max_executables
 
     @property
     def rounds(self) -> tuple[int, ...]:

@@ -31,6 +31,8 @@ with epy.lazy_imports():
 # Names of the columns that non-IID partitions use as class labels.
 LABELS = ("label", "labels")
 SCANNED_BYTES = 2**30  # larger arrays, which may be on disk, are only sampled before training
+# A list within these limits is stacked once. Converting an example takes some 20 microseconds.
+STACKED_EXAMPLES, STACKED_BYTES = 2**17, 2**28
 # These classes of TFDS, Grain and ArrayRecord are made to be read by Grain's threads.
 _RECORD_SOURCE = "ArrayRecordDataSource"
 _RECORD_PACKAGES = ("tensorflow_datasets.", "grain.", "array_record.")
@@ -165,7 +167,31 @@ class Indexed:
         return part
 
     def take(self, indices: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
-        return self.checked(self.read(indices, rng))
+        if self._stacked is None:
+            return self.checked(self.read(indices, rng))
+        batch = jax.tree.map(lambda x: x.take(indices, axis=0), self._stacked)
+        self.checked(batch if indices.ndim == 1 else jax.tree.map(merged, batch))
+        return batch
+
+    @property
+    def is_table(self) -> bool:
+        """See `Arrays`."""
+        return self._stacked is not None
+
+    @functools.cached_property
+    def _stacked(self) -> Batch | None:
+        """The examples of a small list as arrays, if all have the same shapes and dtypes."""
+        if self.is_on_demand or len(self) > STACKED_EXAMPLES:
+            return None
+        first, rows = None, []
+        for item in self.source:
+            leaves, structure = jax.tree.flatten(self._normalizer.example(item, self._name))
+            kind = structure, [(x.shape, x.dtype) for x in leaves]
+            first = first or kind
+            if kind != first or len(self) * sum(x.nbytes for x in leaves) > STACKED_BYTES:
+                return None
+            rows.append(leaves)
+        return jax.tree.unflatten(structure, map(np.stack, zip(*rows, strict=True)))
 
     def checked(self, batch: Batch) -> Batch:
         """Returns `batch`, after checking that the integers that the loss uses fit 32 bits."""

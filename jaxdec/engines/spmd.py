@@ -1,6 +1,7 @@
 """Synchronous training in which one compiled step updates all nodes."""
 
 import functools
+from typing import Any
 
 from jaxdec import storage
 from jaxdec.distributed import hosts
@@ -31,7 +32,7 @@ def train_run(run: Run, folder: storage.Path | None) -> Store:
     return store
 
 
-def train(session: RunContext, loop: step_loop.StepLoop | None = None) -> dict[str, float]:
+def train(session: RunContext, loop: step_loop.StepLoop | None = None) -> dict[str, Any]:
     """Trains all nodes synchronously, and returns throughput and traffic figures.
 
     `loop` is the run's loop over steps, if that has been compiled already.

@@ -17,7 +17,7 @@ from jaxdec._typing import PyTree
 from jaxdec.config.settings import Settings
 from jaxdec.loop import step_loop
 from jaxdec.loop.run_context import RunContext
-from jaxdec.run import device_memory
+from jaxdec.run import device_memory, execution
 from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.program import Program
@@ -155,14 +155,16 @@ class Programs:
         self.step_all = Rounds(jitted, lambda _: run.settings.nodes, options, shares)
         self.width = 1
         self._run = run
+        self._loop: step_loop.StepLoop | None = None
 
     def prepare(self, state: TrainState, rate: float) -> None:
         """Starts to compile for its own run, so that further runs can be built meanwhile."""
         run, program = self._run, self._run.program
         if program.is_small and program.placement.platform == "cpu" and _can_share_step(program):
             others = jax.device_put((program.model.frozen, _rate_and_seed(run.settings, rate)))
-            if step_loop.suits(program, run.data, self.step_one, state, *others):
-                self.loop.prepare(state, *others)
+            chosen = execution.choose(program, run.data, self.step_one, state, *others)
+            if chosen.steps == "loop":
+                self.loop(chosen.rounds).prepare(state, *others)
                 self._evaluation.prepare(
                     state.params, state.statistics, program.node_weights(state)
                 )
@@ -174,7 +176,7 @@ class Programs:
         each = state, self._run.program.abstract_batch(), own
         states, batches, owns = jax.eval_shape(_stack, [each] * max(count, self.width))
         available -= count * tree_bytes(state)  # The runs keep their initial states.
-        phases = set(self._run.program.step_phases[: self._run.settings.steps])
+        phases = set(self._run.program.phases[: self._run.settings.steps])
         size = functools.partial(self.step_all.peak_memory, states, batches, frozen, owns)
         return all(size(phase=t) <= available for t in phases)
 
@@ -193,10 +195,10 @@ class Programs:
         shared.test_sets = own.test_sets
         return shared
 
-    @functools.cached_property
-    def loop(self) -> step_loop.StepLoop:
-        """Several steps of one run."""
-        return step_loop.StepLoop(self.step_one, self._run.program)
+    def loop(self, rounds: str) -> step_loop.StepLoop:
+        """Returns the loop over several steps of one run."""
+        self._loop = self._loop or step_loop.StepLoop(self.step_one, self._run.program, rounds)
+        return self._loop
 
     def traffic(self, run: Run) -> Traffic:
         """Returns the traffic of `run`, if possible from a run that has counted it already."""
@@ -232,7 +234,7 @@ class BatchedRuns:
         runs = [context.run for context in contexts]
         self._states: Any = [context.state for context in contexts]
         self._count = len(runs)
-        self._phases = runs[0].program.step_phases
+        self._phases = runs[0].program.phases
         self._step_all: Callable[..., Any] | None = None
         self.loop: step_loop.StepLoop | None = None
         self._choose_step(runs, rates, programs)
@@ -242,45 +244,44 @@ class BatchedRuns:
     def _choose_step(
         self, runs: Sequence[Run], rates: Sequence[float], programs: Programs | None
     ) -> None:
-        states = self._states
+        first, states = runs[0], self._states
+        choose = functools.partial(execution.choose, first.program, first.data)
         if programs is None or not all(_can_share_step(run.program) for run in runs):
             steps = [run.program.train_step() for run in runs]
             self._steps: list[Callable[..., Any]] = list(steps)
-            self._others: list[tuple[Any, ...]] = [(step.placed_frozen,) for step in steps]
-            lifted = steps[0].lifted
-            if len(runs) == 1 and step_loop.suits(
-                runs[0].program, runs[0].data, lifted, states[0], *self._others[0]
-            ):
-                self.loop = step_loop.StepLoop(lifted, runs[0].program)
+            self._others: list[Sequence[Any]] = [step.others(int(states[0].step)) for step in steps]
+            self.execution = choose(
+                steps[0].lifted, states[0], *self._others[0], may_loop=len(runs) == 1
+            )
+            if self.execution.steps == "loop":
+                self.loop = step_loop.StepLoop(
+                    steps[0].lifted, first.program, self.execution.rounds
+                )
             return
-        first = runs[0]
         is_shared = _have_same_frozen(runs)
         frozen = [jax.device_put(x.program.model.frozen) for x in (runs[:1] if is_shared else runs)]
         own = [_rate_and_seed(run.settings, rate) for run, rate in zip(runs, rates, strict=True)]
-        batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), first.program.abstract_batch())
-        one = programs.step_one
         self._others = list(zip(itertools.cycle(frozen), jax.device_put(own)))
         is_alone = max(len(runs), programs.width) == 1
-        if (is_alone or first.program.placement.platform == "cpu") and all(
-            step_loop.suits(run.program, run.data, one, states[0], *self._others[0]) for run in runs
-        ):
-            self.loop = programs.loop
+        may_loop = is_alone or first.program.placement.platform == "cpu"
+        may_loop &= all(run.data.reads_table for run in runs)
+        self.execution = choose(programs.step_one, states[0], *self._others[0], may_loop=may_loop)
+        if self.execution.steps == "loop":
+            self.loop = programs.loop(self.execution.rounds)
         if (
             is_shared
             and not (is_alone or self.loop)
             and all(run.program.batch_shapes == 1 for run in runs)
             # Other generators draw different numbers under `vmap`.
             and jax.random.key_impl(jax.random.key(0)) == "threefry2x32"
-            and one.is_one_program(
-                states[0], batch, frozen[0], own[0], phase=first.program.step_phases[0]
-            )
+            and self.execution.nodes == "vmap"
             and programs.fits(len(runs), states[0], frozen[0], own[0])
         ):
             self._width = programs.width = max(len(runs), programs.width)
             self._states = _stack(self._padded(states))
             self._step_all = _bound(programs.step_all, frozen[0], _stack(self._padded(own)))
         else:
-            self._steps = [_bound(one, *others) for others in self._others]
+            self._steps = [_bound(programs.step_one, *others) for others in self._others]
 
     def phase(self, step: int) -> Any:
         return 0 if self.loop else self._phases[step % len(self._phases)]

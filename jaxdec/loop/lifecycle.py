@@ -273,6 +273,7 @@ def _rewind(log: RunLog, step: int, settings: Settings) -> int:
 def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
     """Sets the store's summary, and writes it and the plots to the workdir."""
     run, folder, settings = store.run, store.folder, store.run.settings
+    is_looped = "execution" in measured and measured["execution"]["steps"] == "loop"
     store.summary = {
         "algorithm": settings.algorithm.name,
         **({"method": "ad_psgd"} if settings.traits.has_workers else {}),
@@ -286,7 +287,7 @@ def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
         "examples_per_second": measured["steps_per_second"] * settings.batch_size,
         **measured,  # In translation, it has the number of sentence pairs instead.
         **log.final_scores(),
-        "executables": run.program.executables,
+        "executables": 1 if is_looped else run.program.executables,
         "processes": run.processes.count,
         "device": run.program.placement.device.device_kind,
         "jax": jax.__version__,

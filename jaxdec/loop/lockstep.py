@@ -4,6 +4,7 @@ A `Stepper` loads batches and takes steps. The loop decides when to log, evaluat
 """
 
 import contextlib
+import dataclasses
 import functools
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -16,7 +17,8 @@ from jaxdec import data
 from jaxdec.distributed import hosts
 from jaxdec.errors import CheckpointError, TrainingDivergedError, TrainingInterruptedError
 from jaxdec.loop.reporter import Reporter
-from jaxdec.loop.step_loop import Metrics, StepLoop
+from jaxdec.loop.step_loop import Metrics
+from jaxdec.run.execution import Execution
 from jaxdec.workdir.state import TrainState
 
 # After SIGTERM, a process waits this long for the others before a step, and this often in vain.
@@ -27,8 +29,8 @@ class Stepper(Protocol):
     """Holds the states of some runs, numbered from 0, and takes their steps. It writes nothing."""
 
     @property
-    def loop(self) -> StepLoop | None:
-        """The compiled loop, if a call can take several steps."""
+    def execution(self) -> Execution:
+        """How the steps execute."""
 
     @property
     def note(self) -> str | None:
@@ -160,7 +162,7 @@ class Lockstep:
         """Evaluates and saves the runs if that is due, or if they stop. Call `record` first."""
         due = {i: x for i, x in self.active.items() if stops or x.due.saves or x.due.evaluates}
         for i, reporter in due.items():
-            if reporter.due.evaluates and self.stepper.loop and len(due) > 1:
+            if reporter.due.evaluates and self.stepper.execution.steps == "loop" and len(due) > 1:
                 reporter.start_evaluation(self.stepper.state(i))  # They then share the cores.
         for i, reporter in due.items():
             with self._may_end(i):
@@ -178,11 +180,13 @@ class Lockstep:
                     reporter.failures.check_steps(entries := reporter.window.entries(), self.step)
                     reporter.save(self.step, self.stepper.state(i), entries)
 
-    def endings(self) -> list[dict[str, float] | TrainingDivergedError]:
+    def endings(self) -> list[dict[str, Any] | TrainingDivergedError]:
         """Returns each run's error if it diverged, or else its traffic and the speed of all."""
         last = max(self.reporters, key=lambda reporter: reporter.step)
         speed = len(self.reporters) * last.clock.steps_per_second
-        return [self._diverged.get(i) or x.measured(speed) for i, x in enumerate(self.reporters)]
+        how: dict[str, Any] = {"execution": dataclasses.asdict(self.stepper.execution)}
+        ended = enumerate(self.reporters)
+        return [self._diverged.get(i) or reporter.measured(speed) | how for i, reporter in ended]
 
     @contextlib.contextmanager
     def _stopping_together(self, terminated: threading.Event) -> Iterator[None]:

@@ -19,53 +19,21 @@ from jaxdec.errors import ConfigError
 from jaxdec.loop.data_order import DataOrder, Position
 from jaxdec.loop.reporter import intervals
 from jaxdec.loop.run_context import RunContext
-from jaxdec.run import device_memory
+from jaxdec.run import device_memory, execution
 from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
 from jaxdec.workdir.state import TrainState
 from jaxdec.xla import footprint
 from jaxdec.xla.dispatch import Lifted
-from jaxdec.xla.jaxprs import has_convolution
 from jaxdec.xla.per_node import Simulated
 from jaxdec.xla.small_programs import SmallProgram
 
-# With a larger batch for all nodes, the cost of a call no longer matters.
-MAX_BATCH_BYTES = 2**20
 # The most that the batches of one call hold, and the time that it should take at most.
 CALL_BYTES = 2**23
 CALL_SECONDS = 0.25
 
 Metrics = dict[str, jax.Array]
 Loader = Callable[[int, int], data.Batch]
-
-
-def suits(
-    program: Program, run_data: RunData, step: Lifted, state: TrainState, *others: Any
-) -> bool:
-    """Returns whether a run is small, is simulated under `jax.vmap`, and reads arrays.
-
-    The answer stays the same when the run is resumed, so that it continues with the same bits.
-
-    Args:
-      program: The run's program.
-      run_data: Its data.
-      step: Its step, `(state, batch, *others, phase=) -> (state, metrics)`.
-      state: Its state.
-      *others: The further arguments of the step.
-    """
-    if not isinstance(step, Simulated) or program.given_rounds or jax.process_count() > 1:
-        return False
-    if program.shares or not (program.is_small and run_data.reads_table):
-        return False
-    if tree_bytes(program.abstract_batch()) > MAX_BATCH_BYTES:
-        return False
-    batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), program.abstract_batch())
-    arguments, phase = (state, batch, *others), program.step_phases[0]
-    if not step.is_one_program(*arguments, phase=phase):
-        return False
-    # On a CPU, the convolutions of vmapped nodes take twice as long inside a loop.
-    is_cpu = program.placement.platform == "cpu"
-    return not (is_cpu and has_convolution(step.trace(*arguments, phase=phase).jaxpr.eqns))
 
 
 def check_memory(program: Program, run_data: RunData) -> "StepLoop | None":
@@ -76,11 +44,12 @@ def check_memory(program: Program, run_data: RunData) -> "StepLoop | None":
     """
     step, state = program.train_step(), program.abstract_state()
     others = step.abstract_others()
-    if not suits(program, run_data, step.lifted, state, *others):
-        size = device_memory.of_steps(program, program.step_phases[: program.settings.steps])
+    chosen = execution.choose(program, run_data, step.lifted, state, *others)
+    if chosen.steps != "loop":
+        size = device_memory.of_steps(program, program.phases[: program.settings.steps])
         device_memory.check(program, size=size)
         return None
-    loop = StepLoop(step.lifted, program)
+    loop = StepLoop(step.lifted, program, chosen.rounds)
     with device_memory.compiling():
         size = loop.peak_memory(state, *others)
     device_memory.check(program, size=size)
@@ -111,12 +80,13 @@ class StepLoop:
     Args:
       step: The step of all nodes, `(state, batch, *others, phase=) -> (state, metrics)`.
       program: The run's program.
+      rounds: See `Execution`.
 
     Attributes:
       capacity: The most steps in one call.
     """
 
-    def __init__(self, step: Lifted, program: Program):
+    def __init__(self, step: Lifted, program: Program, rounds: str):
         assert isinstance(step, Simulated)
         settings = program.settings
         fitting = CALL_BYTES // max(1, tree_bytes(program.abstract_batch()))
@@ -127,9 +97,9 @@ class StepLoop:
         distinct, branches = np.unique(program.phases, return_inverse=True)
 
         def any_step(*like: Any) -> Callable[..., tuple[TrainState, Metrics]]:
-            if len(distinct) == 1:
+            if rounds == "static":
                 return functools.partial(step, phase=program.phases[0])
-            if program.can_trace_phase:  # All but gossip is then traced and compiled once.
+            if rounds == "switch_gossip":  # All but gossip is traced and compiled once.
                 return functools.partial(step, phase=program.phases)
             switch, indices = step.switch(distinct.tolist(), *like), jnp.asarray(branches)
             return lambda state, *rest: switch(indices[state.step % len(indices)], state, *rest)
@@ -241,11 +211,11 @@ class SingleRun:
     def __init__(self, context: RunContext, loop: StepLoop | None = None):
         run, state = context.run, context.state
         self._run, self._step = run, run.program.train_step()
-        if loop is None and suits(
-            run.program, run.data, self._step.lifted, state, self._step.placed_frozen
-        ):
-            loop = StepLoop(self._step.lifted, run.program)
-            loop.prepare(state, self._step.placed_frozen)
+        others = self._step.others(int(state.step))
+        self.execution = execution.choose(run.program, run.data, self._step.lifted, state, *others)
+        if loop is None and self.execution.steps == "loop":
+            loop = StepLoop(self._step.lifted, run.program, self.execution.rounds)
+            loop.prepare(state, *others)
         self.loop = loop
         self._state: Any = self._step.pack(state)
         self._load = loader(run.data, int(state.step), loop, context.position)
@@ -257,7 +227,7 @@ class SingleRun:
         return self._step.note
 
     def phase(self, step: int) -> Any:
-        phases = self._run.program.step_phases
+        phases = self._run.program.phases
         return 0 if self.loop else phases[step % len(phases)]
 
     def load(self, run: int, step: int, count: int) -> data.Batch:

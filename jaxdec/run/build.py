@@ -29,6 +29,7 @@ from jaxdec.models.pure import Pure, with_master_weights
 from jaxdec.models.sharding import Annotation
 from jaxdec.run import balance, device_memory, model_needs, node_starts, precision
 from jaxdec.run.initialization import frozen_initializer, initializes_infinite
+from jaxdec.run.memo import Memo, Same
 from jaxdec.run.optimizer import calling, hierarchy, muon_run
 from jaxdec.run.optimizer.algorithm import Algorithm, Factory
 from jaxdec.run.processes import JAX_PROCESSES, Processes
@@ -58,6 +59,7 @@ def build(
     user_data: sources.UserData | None = None,
     host_of: Mapping[jax.Device, int] | None = None,
     like: Run | None = None,
+    memo: Memo | None = None,
     loss_weights: tuple[float, ...] = (),
 ) -> Run:
     """Validates a config and builds its run.
@@ -80,6 +82,7 @@ def build(
       host_of: The host of each of `devices`. Defaults to the hosts of the running job.
       like: A run whose model, loss and optimizer compute the same. If only the seeds of the configs
         differ, the optimizer is not traced again. The weights and the data are never shared.
+      memo: What the runs of a study share.
       loss_weights: The nodes' mean weights, if the mixing is weighted by them.
 
     Raises:
@@ -111,8 +114,10 @@ def build(
     is_new = task is None and builtin is not None and config.model.pretrained is None
     defers = _is_sharded(settings) or (is_new and settings.traits.uses_hub)
     own_fields = reads.OfTask()
+    if memo is None or "shared_executables" in settings.disable_passes:
+        memo = Memo()
     if task is None and builtin is None:
-        task = load(_for_devices(config, devices), own_fields.watch)
+        task = memo.task(_for_devices(config, devices), own_fields.watch)
     task, dataset, parts = _task_and_data(
         _for_devices(config, devices),
         task,
@@ -130,7 +135,9 @@ def build(
     given_model = task.model
     placement = _place(settings, devices)
     first_node = nodes_of(placement, processes)[:1]
-    task, made = _objective(settings, task, dataset, parts, first_node, lazy=defers or not trains)
+    task, made = _objective(
+        settings, task, dataset, parts, first_node, memo, lazy=defers or not trains
+    )
     if user_data is None:  # Otherwise, what opens the data has not run again.
         own_fields.check()
     shapes = builtin.batch_shapes if builtin else 1
@@ -175,7 +182,11 @@ def build(
         frozen_specs=frozen_specs if _is_sharded(settings) else REPLICATED,
         like=like.program if like else None,
     )
-    run = Run(config, task, program, run_data, rebuild, like)
+    code = tuple(x for name, x in vars(made).items() if name not in ("pure", "metrics"))
+    shared = (
+        like.shared if like else memo.setdefault(code, {}, (made.pure.params, made.pure.frozen))
+    )
+    run = Run(config, task, program, run_data, rebuild, shared=shared)
     run = _with_hierarchy(run, specs, devices, host_of)
     if settings.algorithm.name in muon_run.NAMES:
         run = run.with_program(algorithm=muon_run.for_model(run.program.algorithm, made))
@@ -347,8 +358,9 @@ def objective_of(config: ConfigDict) -> tuple[str, Objective]:
     settings = resolve(config, isolated(config.nodes))  # The model does not depend on the graph.
     config = settings.config
     builtin = None if config.task.file else resolve_data(config, settings, abstract=True)
-    task, dataset, parts = _task_and_data(config, None, builtin, abstract=True)
-    task, made = _objective(settings, task, dataset, parts, [0], lazy=True)
+    own = None if builtin else load(config)
+    task, dataset, parts = _task_and_data(config, own, builtin, abstract=True)
+    task, made = _objective(settings, task, dataset, parts, [0], Memo(), lazy=True)
     return _model_name(settings, task), made
 
 
@@ -428,6 +440,7 @@ def _objective(
     dataset: data.Dataset | sources.UserData,
     parts: Sequence[np.ndarray],
     nodes: Sequence[int],
+    memo: Memo,
     *,
     lazy: bool,
 ) -> tuple[Task, Objective]:
@@ -447,14 +460,18 @@ def _objective(
     if isinstance(task.model, sources.EachNode):
         task = dataclasses.replace(task, model=task.model.load(0))
     options: Any = {"seed": settings.seed, "trainable": task.trainable, "lazy": lazy}
-    first_batch = functools.partial(_first_batch, settings, task, dataset, parts, nodes[0])
+    first_batch = functools.cache(lambda: _first_batch(settings, task, dataset, parts, nodes[0]))
 
     def trace(batch: data.Batch, **more: Any) -> Objective:
         return objective(task.model, task.loss, batch, **options, **more)
 
     train, *_ = dataset.named_sources(nodes[:1], settings.node_batch_size).values()
-    with batched_items.explained("train", train, trace):
-        made = trace(batch, first_batch=first_batch)
+    key = *map(Same, (task.model, task.loss, task.trainable)), settings.seed, lazy, repr(batch)
+    if (made := memo.get(key)) is None:
+        with batched_items.explained("train", train, trace):
+            made = trace(batch, first_batch=first_batch)
+        if not (lazy or first_batch.cache_info().currsize):  # Other runs have other batches.
+            memo.setdefault(key, made, (made.pure.params, made.pure.frozen))
     for name, test in dataset.test_sets.items():
         batched_items.check_test(sources.label_of_test(name), test, made, batch)
     if made.spans_nodes:

@@ -70,7 +70,7 @@ def needed(program: Program) -> int:
     """
     settings, model = program.settings, program.model
     if settings.traits.is_one_program:
-        return of_steps(program, program.step_phases[:1])
+        return of_steps(program, program.phases[:1])
     if settings.traits.uses_hub:
         with compiling():
             return peak(buffers(peer_step.lower(program).compile()))
@@ -144,7 +144,7 @@ def _may_fit_beyond_limit(program: Program, size: int) -> bool:
     if not program.settings.traits.is_one_program:
         return True
     step, inputs = _largest_step(program)
-    phase = program.step_phases[0]
+    phase = program.phases[0]
     if isinstance(step, Simulated) and not step.is_one_program(*inputs, phase=phase):
         return True
     block = buffers(step.lower(*inputs, phase=phase).compile())["temporary"]

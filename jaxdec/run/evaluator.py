@@ -1,6 +1,7 @@
 """The part of a run that scores its models on the test data."""
 
 import collections
+import copy
 import dataclasses
 import functools
 from collections.abc import Callable, Iterable
@@ -30,13 +31,13 @@ class Evaluator:
       program: The model and its devices.
       data: The test sets, and the training batches that recalibrate batch statistics.
       scores: `Task.scores`.
-      like: The evaluator of a run with the same code, whose batch size this one takes.
+      shared: `Run.shared`.
     """
 
     program: Program
     data: RunData
-    scores: Callable[[Any], dict[str, Any]] | None = None
-    like: "Evaluator | None" = None
+    scores: Callable[[Any], dict[str, Any]] | None
+    shared: dict[Any, Any]
 
     def create(self) -> Evaluation:
         """Returns the evaluation of the run's test data."""
@@ -72,13 +73,11 @@ class Evaluator:
     @functools.cached_property
     def rows(self) -> int:
         """The number of test examples that a node evaluates at a time."""
-        if self.like is not None:
-            return self.like.rows
         program, replicas = self.program, self.program.placement.nodes_per_device
         if self.coupled:
             return program.settings.eval_batch or self.coupled.rows
-        return program.settings.eval_batch or eval_batches.default_rows(
-            program.objective, self._microbatch, self._batch_shards, replicas
+        return program.settings.eval_batch or self._once(
+            eval_batches.default_rows, self._microbatch, self._batch_shards, replicas
         )
 
     def final_scores(self, evaluation: Evaluation, state: TrainState) -> dict[str, Any]:
@@ -95,14 +94,18 @@ class Evaluator:
     @functools.cached_property
     def coupled(self) -> eval_batches.Coupled | None:
         """The default test batches, if the metrics couple examples."""
-        if self.like is not None:
-            return self.like.coupled
         dataset = self.data.dataset
         # The batches of an iterator are not resized.
         has_examples = any(not isinstance(x, list) for x in dataset.test_sets.values())
         if not (has_examples or dataset.own_test_sets):
             return None
-        return eval_batches.coupled(self.program.objective, self._microbatch)
+        return self._once(eval_batches.coupled, self._microbatch)
+
+    def _once(self, trace: Callable[..., Any], *arguments: Any) -> Any:
+        """Returns `trace(objective, *arguments)`, which another run may have computed."""
+        if (key := (trace, repr(arguments))) not in self.shared:
+            self.shared[key] = trace(self.program.objective, *arguments)
+        return self.shared[key]
 
     @property
     def _batch_shards(self) -> int:
@@ -167,7 +170,7 @@ class Evaluator:
         size = self.rows * self.coupled.bytes_per_row if self.coupled else 0
         if placement.nodes_per_device > max(1, eval_batches.SMALL_BYTES // max(1, size)):
             placement = dataclasses.replace(placement, vmapped=False)  # The nodes take turns.
-        return make(
+        made = make(
             program.mesh_objective,
             placement,
             batches,
@@ -178,3 +181,11 @@ class Evaluator:
             weights_state=not program.pushes,
             scored=settings.scored,
         )
+        is_plain = make in (Evaluation, SmallEvaluation) and placement.mesh is None
+        if not is_plain or recalibration or jax.tree.leaves(program.model.frozen):
+            return made
+        options = repr(placement), node_metrics, program.pushes, repr(settings.config.scored_nodes)
+        key = make, *options, jax.config.values["jax_default_device"]
+        earlier = copy.copy(self.shared.setdefault(key, made))  # It has the compiled functions.
+        earlier.test_sets = made.test_sets
+        return earlier

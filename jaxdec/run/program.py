@@ -16,7 +16,7 @@ from jaxdec.config import communication, sharing
 from jaxdec.config.settings import Settings
 from jaxdec.distributed.placement import REPLICATED, Placement
 from jaxdec.errors import ConfigError
-from jaxdec.gossip import Gossip, feedback, looked_up
+from jaxdec.gossip import Gossip, feedback
 from jaxdec.models import sharding
 from jaxdec.models.gpt import Origin
 from jaxdec.models.pure import Pure
@@ -90,29 +90,6 @@ class Program:
     def phases(self) -> tuple[int, ...]:
         """The static gossip phase of each step in a period."""
         return self.algorithm.pattern.phases
-
-    @property
-    def can_trace_phase(self) -> bool:
-        """Whether only gossip reads the phase, so that a step can select its own from `phases`."""
-        return not (self.settings.sync or self.algorithm.has_method or self.given_rounds)
-
-    @functools.cached_property
-    def step_phases(self) -> tuple[Any, ...]:
-        """The argument `phase` for each step in a period. Each distinct one is compiled.
-
-        Simulated nodes always get the tuple `phases` if their gossip then needs no branch.
-        """
-        settings = self.settings
-        shares = (
-            settings.lift == "simulate"
-            and settings.traits.is_one_program
-            and "shared_executables" not in settings.disable_passes
-            and self.can_trace_phase
-            and settings.algorithm.gossips
-            and not settings.has_references
-            and looked_up.suits(self.topology)
-        )
-        return (self.phases,) if shares else self.phases
 
     @property
     def mesh_objective(self) -> MeshObjective:
@@ -369,7 +346,7 @@ class Program:
 
         Each batch shape needs its own version, and so may each communication pattern.
         """
-        return len(set(self.step_phases)) * self.batch_shapes
+        return len(set(self.phases)) * self.batch_shapes
 
     @property
     def first_steps(self) -> int:

@@ -29,7 +29,6 @@ class Run:
       program: The model, optimizer and training step.
       data: The training and test data.
       rebuild: Builds the same task and optimizer for another config.
-      like: A run with the same code and another seed, whose traced functions this one uses.
       draws_plots: Whether the finished run saves plots in its workdir.
       shared: A memo that runs with the same model and loss fill in for each other.
       is_ongoing: Whether it belongs to a study that has runs left to train.
@@ -40,7 +39,6 @@ class Run:
     program: Program
     data: RunData
     rebuild: Callable[..., "Run"]
-    like: "Run | None" = dataclasses.field(default=None, repr=False)
     draws_plots: bool = True
     shared: dict[Any, Any] = dataclasses.field(default_factory=dict, repr=False)
     is_ongoing: bool = False
@@ -58,8 +56,7 @@ class Run:
     @functools.cached_property
     def evaluator(self) -> Evaluator:
         """Scores the models."""
-        like = self.like.evaluator if self.like else None
-        return Evaluator(self.program, self.data, self.task.scores, like)
+        return Evaluator(self.program, self.data, self.task.scores, self.shared)
 
     @functools.cached_property
     def traffic(self) -> Traffic:

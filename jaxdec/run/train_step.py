@@ -74,10 +74,7 @@ class TrainStep:
             return jitted(state, batch, self.placed_frozen, phase=phase)
         # Reading the step from the device would wait for the previous one to finish.
         step = self._counter[1] if state.step is self._counter[0] else int(state.step)
-        given = self._given.at(step)
-        if self._placement.mesh is not None:  # For one device, the call itself copies faster.
-            given = self._placement.replicate(given)
-        state, metrics = jitted(state, batch, self.placed_frozen, given, phase=phase)
+        state, metrics = jitted(state, batch, *self.others(step), phase=phase)
         self._counter = state.step, step + 1
         return state, metrics
 
@@ -86,8 +83,15 @@ class TrainStep:
         """The frozen parameters on the run's devices."""
         return self._placement.replicate(self._frozen, self._specs)
 
+    def others(self, step: int) -> list[PyTree]:
+        """Returns the arguments of `lifted` that follow the batch, for one step."""
+        given = [] if self._given is None else [self._given.at(step)]
+        if given and self._placement.mesh is not None:  # For one device, the call copies faster.
+            given = self._placement.replicate(given)
+        return [self.placed_frozen, *given]
+
     def abstract_others(self) -> list[PyTree]:
-        """Returns `ShapeDtypeStruct`s for the arguments of `lifted` that follow the batch."""
+        """Returns `ShapeDtypeStruct`s for `others`."""
         frozen = self._placement.abstract_shared(self._frozen, self._specs)
         given = [] if self._given is None else [self._placement.abstract_shared(self._given.at(0))]
         return [frozen, *given]

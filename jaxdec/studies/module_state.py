@@ -18,8 +18,13 @@ DEPTH, SIZE = 5, 1000
 
 
 def snapshot(builder: Any) -> list[Any]:
-    """Returns a value that changes with them, with `builder`, and with the process's options."""
-    found, level = list[Any](), [builder, dict(os.environ), internals.trace_settings()]
+    """Like `variables`, for a value that also changes with the process's options."""
+    return [dict(os.environ), internals.trace_settings(), *variables(builder)]
+
+
+def variables(builder: Any) -> list[Any]:
+    """Returns a value that changes with the variables, and with those that `builder` has."""
+    found, level = list[Any](), [builder]
     for module in ["__main__", *(name for name, _, _ in own_modules.loaded())]:
         level += [x for name, x in vars(sys.modules[module]).items() if not name.startswith("__")]
     for _ in range(DEPTH):

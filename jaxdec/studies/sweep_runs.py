@@ -26,6 +26,7 @@ from jaxdec.errors import ConfigError, TrainingInterruptedError
 from jaxdec.identity import own_modules
 from jaxdec.loop import batched
 from jaxdec.loop.run_context import keep_compiled
+from jaxdec.run.memo import Memo
 from jaxdec.run.processes import JAX_PROCESSES
 from jaxdec.run.program import Program
 from jaxdec.studies import rows, trials
@@ -144,10 +145,10 @@ def _grouped(requests: Sequence[Request], most: int) -> list[list[Request]]:
 def _train_here(
     requests: Sequence[Request], folder: storage.Path, most: int
 ) -> Iterator[list[Request]]:
-    families = []
+    families, memo = [], Memo()
     of_trial: dict[trials.Trial, Request] = {}
     for alike in _grouped(requests, len(requests)):
-        families.append(_family(alike, folder, most, is_only_run=len(requests) == 1))
+        families.append(_family(alike, folder, most, memo, is_only_run=len(requests) == 1))
         of_trial.update(zip(families[-1].trials, alike, strict=True))
     for ended in trials.train(families, screen()):
         for trial in ended:
@@ -157,7 +158,7 @@ def _train_here(
 
 
 def _family(
-    requests: Sequence[Request], folder: storage.Path, most: int, *, is_only_run: bool
+    requests: Sequence[Request], folder: storage.Path, most: int, memo: Memo, *, is_only_run: bool
 ) -> trials.Family:
     """Checks runs that differ only in seed and learning rate, by building the first."""
     first, lift = requests[0], None
@@ -181,6 +182,7 @@ def _family(
         rate = request.config.algorithm.learning_rate
         made = trials.Trial(
             experiment,
+            memo,
             own,
             rate,
             is_scored=request.is_scored,
@@ -191,11 +193,11 @@ def _family(
 
     with naming(), silenced():
         workdir = folder / first.row["workdir"]
-        plain = trials.Trial(functools.partial(Experiment, first.config), workdir)
+        plain = trials.Trial(functools.partial(Experiment, first.config), memo, workdir)
         example = plain.build(JAX_PROCESSES, plain.experiment())
         if not is_only_run and _is_better_simulated(example.program):
             lift = "simulate"
-            example = Experiment(first.config, lift=lift).build(folder=workdir)
+            example = Experiment(first.config, lift=lift).build(folder=workdir, memo=memo)
         has_task = first.config.task.file is not None
         return trials.Family(
             list(map(trial, requests)),

@@ -17,6 +17,7 @@ from jaxdec.data.sources import EachNode
 from jaxdec.distributed import engine_table, script
 from jaxdec.errors import ConfigError, warn
 from jaxdec.loop.results.result import Result
+from jaxdec.run.memo import Memo
 from jaxdec.run.optimizer.own_optimizer import Optimizer
 from jaxdec.studies import criteria, trials, tuning, workdirs
 from jaxdec.studies.comparison import Comparison
@@ -116,6 +117,7 @@ def compare(
     entries: dict[trials.Trial, workdirs.Entry] = {}
     configs = {}
     bases = {str(k): merged(shared, replayable(x)) for k, x in (conditions or {}).items()}
+    memo = Memo()
     for label, overrides in variants.items():
         own = replayable(overrides)
         for condition, base in bases.items() or [(None, shared)]:
@@ -123,7 +125,7 @@ def compare(
             path = functools.partial(workdirs.run_path, str(label), condition=condition)
             with _naming(name), silenced(not verbose or bool(families)):
                 variant = Variant(base, own)
-                families[name] = _family(name, variant, seeds, root, path)
+                families[name] = _family(name, variant, seeds, root, path, memo)
                 configs[name] = variant.experiment(seeds[0], variant.rates[0]).config
                 split = configs[name].data.validation_split
                 criterion = _criterion(tune_on, variant, split)
@@ -200,10 +202,15 @@ def _entry(
 
 
 def _family(
-    name: str, variant: Variant, seeds: Sequence[int], root: storage.Path | None, path: _Path
+    name: str,
+    variant: Variant,
+    seeds: Sequence[int],
+    root: storage.Path | None,
+    path: _Path,
+    memo: Memo,
 ) -> trials.Family:
     """Checks a variant by building one of its runs, and returns those of all seeds and rates."""
-    first = trials.Trial(functools.partial(variant.experiment, seeds[0], variant.rates[0]))
+    first = trials.Trial(functools.partial(variant.experiment, seeds[0], variant.rates[0]), memo)
     experiment = first.experiment()
     if engine_table.row(engine := experiment.config.engine).uses_hub:
         raise ConfigError(
@@ -217,6 +224,7 @@ def _family(
     members = [
         trials.Trial(
             functools.partial(variant.experiment, seed, rate),
+            memo,
             None if root is None else root / path(seed, rate),
             rate,
             keeps_result=True,

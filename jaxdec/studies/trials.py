@@ -26,6 +26,7 @@ from jaxdec.loop.store import Store
 from jaxdec.migration import corrections
 from jaxdec.models import builders
 from jaxdec.run import device_memory, loss_weights
+from jaxdec.run.memo import Memo
 from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
@@ -46,6 +47,7 @@ class Trial:
 
     Attributes:
       experiment: Returns the run's description.
+      memo: What the runs of its study share.
       folder: Its workdir, or None if nothing is written.
       rate: Its learning rate, or None if that is not varied.
       keeps_result: Whether to collect the models in `result`.
@@ -59,6 +61,7 @@ class Trial:
     """
 
     experiment: Callable[[], Experiment]
+    memo: Memo
     folder: storage.Path | None = None
     rate: float | None = None
     keeps_result: bool = False
@@ -74,13 +77,15 @@ class Trial:
         """Builds the run. It draws no plots, because the study has one figure for all."""
         model = experiment.task and experiment.task.model
         calls_user = experiment.task is None or builders.is_builder(model)
-        before = calls_user and module_state.snapshot(model)
-        run = experiment.build(processes, self.folder, like)
+        if before := calls_user and module_state.snapshot(model):
+            self.memo.set_state(module_state.variables(model))  # A callback may have changed it.
+        run = experiment.build(processes, self.folder, like, self.memo)
         self.sets_module = calls_user and processes.any(module_state.snapshot(model) != before)
         if self.sets_module:
             del run  # Two models may not fit into memory.
             jax.clear_caches()  # The user's jitted functions have kept traces of the former state.
-            run = self.experiment().build(processes, self.folder, like)
+            self.memo.clear()
+            run = self.experiment().build(processes, self.folder, like, self.memo)
         if (folder := self.folder) is not None and corrections.of_run(run):
             processes.on_first(lambda: corrections.set_aside(folder), ConfigError)
         self.when_built()
@@ -167,12 +172,13 @@ class Family:
         """Returns the learning rate of a run if it is a constant of the compiled step."""
         return None if self._with_rate else trial.rate
 
-    def code_of(self, program: Program) -> Hashable:
+    def code_of(self, run: Run) -> Hashable:
         """Returns a value that is equal for runs that can share a compiled model and loss."""
         if not self._shares:
             return object()
-        code = batched.code_of(program) if self.code_may_differ else self
-        return code, program.settings.loss_weights
+        if self.code_may_differ and "code" not in run.shared:
+            run.shared["code"] = batched.code_of(run.program)
+        return run.shared["code"] if self.code_may_differ else self, run.settings.loss_weights
 
     def programs(self, run: Run) -> batched.Programs | None:
         """Returns jitted functions for the runs with the code of `run`, if they can share any."""
@@ -318,7 +324,6 @@ class _Device:
     def __init__(self, device: jax.Device | None):
         self._device = device
         self._programs: dict[tuple[Family, float | None, Hashable], batched.Programs | None] = {}
-        self._memos: dict[Hashable, dict[Any, Any]] = {}
         # Frozen arrays and their copies, by id. Holding an array keeps its id from being reused.
         self._copies: dict[int, tuple[jax.Array, jax.Array]] = {}
 
@@ -343,10 +348,6 @@ class _Device:
         has_frozen = jax.tree.leaves(run.program.model.frozen)
         return run.with_frozen(jax.tree.map(move, run.program.model.frozen)) if has_frozen else run
 
-    def sharing(self, code: Hashable, run: Run) -> Run:
-        """Returns the run with the memo of the runs that have the same `Family.code_of`."""
-        return dataclasses.replace(run, shared=self._memos.setdefault(code, {}))
-
     def programs(
         self, batch: _Batch, code: Hashable, context: RunContext, rate: float
     ) -> batched.Programs | None:
@@ -361,7 +362,6 @@ class _Device:
     def keep_only(self, used: Collection[batched.Programs | None]) -> None:
         """Frees the other programs."""
         self._programs = {key: x for key, x in self._programs.items() if x and x in used}
-        self._memos = {code: self._memos[code] for *_, code in self._programs}
 
 
 def _reporter(context: RunContext, programs: batched.Programs | None) -> Reporter:
@@ -395,8 +395,9 @@ def _train_at_once(devices: Sequence[_Device], batches: Sequence[_Batch], bar: P
                             return False
                     if not batch.family.code_may_differ:
                         first_with.setdefault(trial.rate, run)
-                    code = batch.family.code_of(run.program)
-                    stores[trial] = Store(device.sharing(code, run), trial.folder)
+                    code, model = batch.family.code_of(run), run.program.model
+                    shared = trial.memo.setdefault(code, run.shared, (model.params, model.frozen))
+                    stores[trial] = Store(dataclasses.replace(run, shared=shared), trial.folder)
                     if context := stack.enter_context(lifecycle.start_run(stores[trial])):
                         contexts[trial] = context
                         # A kill can leave runs at different steps.

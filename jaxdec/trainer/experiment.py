@@ -16,6 +16,7 @@ from jaxdec.data.sources import UserData
 from jaxdec.identity.processes import built, config_for_workdir
 from jaxdec.run import loss_weights
 from jaxdec.run.build import build
+from jaxdec.run.memo import Memo
 from jaxdec.run.optimizer.algorithm import Factory
 from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.run import Run
@@ -54,12 +55,13 @@ class Experiment:
         processes: Processes = JAX_PROCESSES,
         folder: storage.Path | None = None,
         like: Run | None = None,
+        memo: Memo | None = None,
     ) -> Run:
         """Builds the run, and checks that all processes have built the same one.
 
         The run takes what its workdir `folder` has settled, such as a pretrained model's revision.
         An elastic run takes its size from the job. `like` is a run with the same code, whose traced
-        functions can serve another seed.
+        functions can serve another seed. `memo` is what the runs of a study share.
 
         Raises:
           ConfigError: The experiment is invalid on some process, or differs between processes.
@@ -88,6 +90,7 @@ class Experiment:
                 labels=labels,
                 processes=processes,
                 like=like,
+                memo=memo if processes.count == 1 else None,
                 **options,
             )
             if self.lift:  # The workdir stays that of the config.

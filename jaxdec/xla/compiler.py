@@ -70,6 +70,10 @@ IF_IN_GROUPS: dict[str, Options] = {
 # The CPU compiler of jaxlib 0.10 removes optimization barriers before it fuses and schedules.
 KEEP_CPU_BARRIERS: Options = {"xla_disable_hlo_passes": "cse_barrier_expander"}
 
+# Makes a CPU finish each leaf while it is in the cache. By default, XLA takes all leaves through
+# each stage of an optimizer or a quantizer, in buffers so large that every call maps them anew.
+LEAF_BY_LEAF: Options = {"xla_cpu_scheduler_type": "CPU_SCHEDULER_TYPE_MEMORY_OPTIMIZED"}
+
 # Overrides for sharded models. FSDP relies on barriers to gather only a few weights at a time.
 IF_SHARDED: dict[str, Options] = {"cpu": KEEP_CPU_BARRIERS}
 

@@ -45,9 +45,6 @@ LEAST = {False: 8e6, True: 1e6}
 TIMES = {False: 20, True: 2}
 # A function with fewer bytes of arguments per node is likely to stay under `vmap`.
 _SMALL = 1e6
-# Makes the joint stage finish each leaf while it is in the CPU cache. By default XLA updates the
-# moments of all leaves first, and holds two copies of the parameters.
-IN_PLACE: compiler.Options = {"xla_cpu_scheduler_type": "CPU_SCHEDULER_TYPE_MEMORY_OPTIMIZED"}
 # Avoids copying buffers that are read and then overwritten, such as the moments of accumulated
 # Adam. With it, XLA may overwrite a donated array that a loop has yet to read.
 _WITHOUT_LOOPS: compiler.Options = {"xla_cpu_copy_insertion_use_region_analysis": True}
@@ -377,7 +374,8 @@ class _Programs:
             return compiled
         names = {each.primitive.name for each in walk(self._halves.together.jaxpr.eqns)}
         has_control_flow = not names.isdisjoint({"cond", "scan", "while"})
-        return self._compiled(lowered, IN_PLACE if has_control_flow else IN_PLACE | _WITHOUT_LOOPS)
+        options = {} if has_control_flow else _WITHOUT_LOOPS
+        return self._compiled(lowered, compiler.LEAF_BY_LEAF | options)
 
 
 def cores() -> int:

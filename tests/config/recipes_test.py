@@ -235,7 +235,7 @@ def test_each_shape_of_sentence_pairs_is_lowered_as_the_run_has_it(monkeypatch):
     monkeypatch.setattr(factories, "_load", lambda *args: found)
     run = build(config)
     assert run.program.batch_shapes == 4
-    assert run.program.executables == 4 * len(set(run.program.step_phases))
+    assert run.program.executables == 4 * len(set(run.program.phases))
     seen = {batch["labels"].shape[2]: batch for batch in itertools.islice(run.data.batches(), 60)}
     assert len(seen) == 4
     for shape, length in enumerate(sorted(seen)):

@@ -8,6 +8,7 @@ import pytest
 
 import jaxdec
 from jaxdec.engines.simulator import tape
+from jaxdec.run import execution
 from jaxdec.run.run_data import RunData
 
 X = np.random.default_rng(0).normal(size=(100, 3)).astype(np.float32)
@@ -64,11 +65,19 @@ def test_a_tape_computes_what_replicas_do(case, monkeypatch):
         np.testing.assert_allclose(ours, theirs, atol=1e-5)
 
 
-def test_convolutions_stay_off_the_tape_on_a_cpu(monkeypatch):
-    def convolving(w, x):
-        return jax.numpy.convolve(x[0], w).sum()
+@pytest.mark.slow
+def test_only_a_long_run_of_a_small_convolution_is_taped_on_a_cpu(monkeypatch):
+    def train():
+        fields = dict(train=X, engine="async", clock=CLOCK, topology="chain", nodes=2, steps=3)
+        return jaxdec.fit(np.ones(2, "f"), convolving, batch_size=2, verbose=False, **fields)
 
-    monkeypatch.delattr(tape.Tape, "note_update")
-    fields = dict(train=X, engine="async", clock=CLOCK, topology="chain", nodes=2, steps=1)
-    result = jaxdec.fit(np.ones(2, "f"), convolving, batch_size=2, verbose=False, **fields)
-    assert result.summary["steps"] == 1
+    def convolving(w, x):
+        return jax.numpy.convolve(x[0], w).var()
+
+    short = train()
+    monkeypatch.setattr(execution, "MIN_TAPE_GRADIENTS", 6)
+    long = train()
+    monkeypatch.setattr(execution, "MAX_TAPE_FLOPS", 1)
+    steps = [x.summary["execution"]["steps"] for x in (short, long, train())]
+    assert steps == ["single", "tape", "single"]
+    np.testing.assert_allclose(long.model, short.model, 1e-6)

@@ -119,13 +119,21 @@ def test_the_bits_do_not_depend_on_where_calls_begin(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "options",
-    [{"train": itertools.repeat(X[:8])}, {"participation": 0.5}, {"vmapped": False}],
-    ids=["iterator", "participation", "node by node"],
+    ("options", "expected"),
+    [
+        ({}, ("vmap", "loop", "switch_gossip")),
+        ({"topology": "ring", "train": list(X)}, ("vmap", "loop", "static")),
+        ({"local_steps": 2}, ("vmap", "loop", "switch_step")),
+        ({"participation": 0.5}, ("vmap", "single", "data")),
+        ({"train": itertools.repeat(X[:8])}, ("vmap", "single", "static")),
+        ({"vmapped": False}, ("node_by_node", "single", "static")),
+        ({"lift": "mesh"}, ("shard_map", "single", "static")),
+    ],
 )
-def test_other_runs_take_single_steps(options, counts):
-    assert fit(steps=3, test=None, **options).summary["steps"] == 3
-    assert not counts
+def test_the_summary_says_how_the_steps_were_executed(options, expected, counts):
+    summary = fit(steps=2, test=None, **options).summary
+    assert summary["execution"] == dict(zip(("nodes", "steps", "rounds"), expected, strict=True))
+    assert bool(counts) == ("loop" in expected)
 
 
 def test_convolutions_stay_out_of_the_loop_on_a_cpu(counts):

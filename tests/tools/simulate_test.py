@@ -173,7 +173,7 @@ def test_staleness_counts_the_updates_of_all_and_the_averages_of_oneself():
     applied = [each for each in course if each.worker == 1]
     assert [each.staleness for each in applied] == [10, 11, 10, 5]
     assert [each.own_staleness for each in applied] == [10, 11, 10, 5]
-    assert course.meetings.tolist() == [[0, 36], [36, 0]]
+    assert course.meetings == {(0, 1): 36}
 
 
 @pytest.mark.slow
@@ -298,12 +298,23 @@ def test_draws_have_their_mean_spread_and_pauses():
 def test_the_mean_mixing_matrix_and_its_gap():
     """On a ring of four, p = 1/4 an edge: λ₂(Σ p L) = 1/2, and ρ = 3/4."""
     asks = _pairs(jaxdec.topology.ring(4))
-    assert gap(mixing(odds(asks, 4))) == pytest.approx(0.25)
+    assert gap(mixing(odds(asks), 4)) == pytest.approx(0.25)
     compute = GradientTimes(4, Compute(1.0, 0.5))
     _, course = _timed(4, asks, 4 * 4000, compute=compute, latency=0.1)
-    W = mixing(course.meetings)
+    W = mixing(course.meetings, 4)
     np.testing.assert_allclose(W.sum(axis=1), 1)
     assert gap(W) == pytest.approx(0.25, abs=0.01)
+
+
+def test_the_gap_of_many_workers_needs_no_dense_matrix(monkeypatch):
+    """A ring has λ₂(L) = 4 sin²(π / n), and a hypercube 2."""
+    n = 8192
+    ring = {(i, (i + 1) % n): 1 for i in range(n)}
+    cube = {(i, i | 2**k): 1 for i in range(n) for k in range(13) if not i & 2**k}
+    monkeypatch.delattr(np.linalg, "eigvalsh")
+    assert gap(mixing(ring, n)) == pytest.approx(2 * np.sin(np.pi / n) ** 2 / n, rel=1e-4, abs=0)
+    assert gap(mixing(cube, n)) == pytest.approx(1 / len(cube), rel=1e-6)
+    assert gap(mixing({(0, 1): 1}, n)) == 0
 
 
 @pytest.mark.weekly("allreduce")

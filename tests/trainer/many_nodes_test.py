@@ -139,10 +139,11 @@ def test_a_function_may_return_any_kind_of_graph_and_run_on_a_mesh():
     ],
     ids=["random_matching", "drop_links"],
 )
-def test_random_topologies_compile_once_and_keep_their_results(graph, optimizer):
-    fields = dict(topology=graph, optimizer=optimizer, allow_unstable=True)
-    once = fit(**fields)
-    each = fit(**fields, disable_passes="shared_executables")
+def test_topologies_with_too_many_rounds_compile_once_and_keep_their_results(graph, optimizer):
+    fields = dict(topology=graph, optimizer=optimizer, allow_unstable=True, lift="simulate")
+    once = fit(**fields, max_executables=2)
+    each = fit(**fields, disable_passes="step_loop")
+    assert [x.summary["execution"]["rounds"] for x in (once, each)] == ["data", "static"]
     assert (once.summary["executables"], each.summary["executables"]) == (1, 3)
     np.testing.assert_allclose(models(once), models(each), rtol=1e-13)
     assert once.summary["bytes_sent_per_node"] == pytest.approx(each.summary["bytes_sent_per_node"])
@@ -150,12 +151,11 @@ def test_random_topologies_compile_once_and_keep_their_results(graph, optimizer)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("vmapped", [True, False])
-def test_simulated_nodes_compile_one_step_for_all_rounds(vmapped):
+def test_simulated_nodes_follow_rounds_with_weights_of_their_own(vmapped):
     graph = topology.from_matrices([pairs(0.5, (0, 3), (1, 2)), pairs(0.2, (2, 5), (0, 7), (4, 6))])
     graph = topology.Topology("repeating", N, (*graph.rounds, graph.rounds[1]))
     fields = dict(topology=graph, vmapped=vmapped, disable_passes="step_loop", allow_unstable=True)
     result = fit(**fields)
-    assert result.summary["executables"] == 1
     assert_close(models(result), momentum_sgd(list(map(graph.matrix, range(12)))))
 
 

@@ -4,6 +4,7 @@ This module decides when each gradient update and pairwise average happens. The 
 performs these operations on a worker's model.
 """
 
+import collections
 import dataclasses
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -183,7 +184,8 @@ class AdPsgd(Asynchronous):
       seed: the seed for choosing neighbours.
 
     Attributes:
-      meetings: the number of exchanges between each pair of workers, int [n, n].
+      meetings: the number of exchanges of each pair (asking worker, answering worker).
+      exchanges: their sum.
     """
 
     def __init__(
@@ -202,7 +204,7 @@ class AdPsgd(Asynchronous):
             _Peer(i, replica, asks.get(i, ()), np.random.default_rng([seed, i, 0]))
             for i, replica in enumerate(replicas)
         ]
-        self.meetings = np.zeros((cluster.workers, cluster.workers), int)
+        self.meetings, self.exchanges = collections.Counter[tuple[int, int]](), 0
         self._rate = AveragingRate(cluster.workers, mode)
 
     def begin(self, worker: int) -> None:
@@ -262,7 +264,7 @@ class AdPsgd(Asynchronous):
             peer.exchanging = False
         asking, answering = one[0], other[0]
         self.meetings[asking.number, answering.number] += 1
-        self.meetings[answering.number, asking.number] += 1
+        self.exchanges += 1
         for peer in (answering, asking):
             if peer.waiting is not None:
                 read, peer.waiting = peer.waiting, None

@@ -72,7 +72,10 @@ class Method:
         """For AD-PSGD, writes mixing.npy: the mean of the matrices of all pairwise averages."""
         if isinstance(self.events, AdPsgd):
             with storage.Mirror(folder) as mirror:
-                np.save(mirror.folder / "mixing.npy", mixing(self.events.meetings))
+                np.save(
+                    mirror.folder / "mixing.npy",
+                    mixing(self.events.meetings, self.cluster.workers).toarray(),
+                )
 
     def summary(self) -> dict[str, Any]:
         """Returns the communication statistics of the simulation, such as the bytes sent.
@@ -83,9 +86,9 @@ class Method:
         """
         found: dict[str, Any] = {"bytes_sent": self.cluster.network.sent}
         if isinstance(self.events, AdPsgd):
-            found["exchanges"] = int(self.events.meetings.sum()) // 2
-            found["mixing_gap"] = gap(mixing(self.events.meetings))
-            found["mixing_gap_uniform"] = gap(mixing(odds(self.asks, self.cluster.workers)))
+            n, found["exchanges"] = self.cluster.workers, self.events.exchanges
+            found["mixing_gap"] = gap(mixing(self.events.meetings, n))
+            found["mixing_gap_uniform"] = gap(mixing(odds(self.asks), n))
         return found
 
 

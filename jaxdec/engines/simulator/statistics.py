@@ -1,11 +1,18 @@
 """Statistics of a simulated run: throughput, staleness, and the mean mixing matrix."""
 
+import functools
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
+from etils import epy
 
 from jaxdec.engines.simulator.ad_psgd import Applied
+
+with epy.lazy_imports():
+    from scipy import sparse
+
+_DENSE = 512  # Up to this many workers, computing all eigenvalues is fast.
 
 
 class Throughput:
@@ -74,52 +81,50 @@ class Throughput:
         }
 
 
-def mixing(meetings: np.ndarray) -> np.ndarray:
+def mixing(meetings: Mapping[tuple[int, int], float], n: int) -> "sparse.csr_array":
     """Returns the mean mixing matrix over exchanges in which two workers average their models.
 
     An exchange between i and j has the matrix I − ½(e_i − e_j)(e_i − e_j)ᵀ, where e_i is the i-th
-    unit vector.
+    unit vector. Without exchanges, the result is the identity.
 
     Args:
-      meetings: the count or probability of exchanges between i and j; symmetric, [n, n].
+      meetings: the count or probability of exchanges between each pair of workers.
+      n: the number of workers.
 
-    Returns:
-      A float64 matrix [n, n], which is the identity if there were no exchanges.
-
-    >>> mixing(np.array([[0, 3], [3, 0]]))
-    array([[0.5, 0.5],
-           [0.5, 0.5]])
+    >>> mixing({(0, 1): 3}, 2).toarray().tolist()
+    [[0.5, 0.5], [0.5, 0.5]]
     """
-    shares = meetings / max(meetings.sum() / 2, np.finfo(float).tiny)
-    laplacian = np.diag(shares.sum(axis=1)) - shares
-    return np.eye(len(meetings)) - laplacian / 2
+    counts, pairs = np.array([*meetings.values()], float), np.array([*meetings], int).reshape(-1, 2)
+    shares = sparse.csr_array((counts / counts.sum(), tuple(pairs.T)), shape=(n, n))
+    return sparse.csr_array(sparse.identity(n) - sparse.csgraph.laplacian(shares + shares.T) / 2)
 
 
-def gap(matrix: np.ndarray) -> float:
+def gap(matrix: "sparse.csr_array") -> float:
     """Returns the spectral gap of a symmetric mixing matrix: 1 − its second largest eigenvalue.
 
-    >>> gap(np.eye(4))
+    >>> gap(mixing({}, 4))
     0.0
     """
-    return float(1 - np.linalg.eigvalsh(matrix)[-2])
+    n = matrix.shape[0]
+    if n <= _DENSE:
+        return float(1 - np.linalg.eigvalsh(matrix.toarray())[-2])
+    if sparse.csgraph.connected_components(matrix)[0] > 1:
+        return 0.0
+    laplacian, start = sparse.csc_array(sparse.identity(n) - matrix), np.cos(np.arange(n) ** 2)
+    smallest = functools.partial(sparse.linalg.eigsh, laplacian, 2, v0=start, tol=1e-10)
+    try:
+        return float(smallest(which="SA", maxiter=100)[0].max())
+    except sparse.linalg.ArpackNoConvergence:  # Graphs that mix this slowly are quick to factorize.
+        return float(smallest(sigma=-(n**-4.0))[0].max())
 
 
-def odds(asks: Mapping[int, tuple[int, ...]], workers: int) -> np.ndarray:
+def odds(asks: Mapping[int, tuple[int, ...]]) -> dict[tuple[int, int], float]:
     """Returns, for each pair of workers, the probability that the next exchange is between them.
 
-    In an exchange, two workers average their models. `asks` maps each worker that starts exchanges
-    to its neighbours, from which it picks one uniformly at random. All workers in `asks` are
-    assumed to be equally fast.
+    `asks` maps each worker that starts exchanges to its neighbours, from which it picks one
+    uniformly at random. All workers in `asks` are assumed to be equally fast.
 
-    The result P is a symmetric matrix. Let L be the Laplacian of the graph with edge weights P. The
-    spectral gap of the mean mixing matrix, `mixing(P)`, is half the second smallest eigenvalue of
-    L.
-
-    >>> odds({0: (1, 2)}, 3).tolist()
-    [[0.0, 0.5, 0.5], [0.5, 0.0, 0.0], [0.5, 0.0, 0.0]]
+    >>> odds({0: (1, 2)})
+    {(0, 1): 0.5, (0, 2): 0.5}
     """
-    found = np.zeros((workers, workers))
-    for i, others in asks.items():
-        for j in others:
-            found[i, j] += 1 / (len(asks) * len(others))
-    return found + found.T
+    return {(i, j): 1 / (len(asks) * len(others)) for i, others in asks.items() for j in others}

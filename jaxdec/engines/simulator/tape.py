@@ -22,26 +22,13 @@ from jaxdec.engines.asynchronous.replica import Snapshot
 from jaxdec.engines.node import Model, make_pure_gradient
 from jaxdec.engines.simulator.ad_psgd import TimingOnlyReplica
 from jaxdec.loop.step_loop import CALL_BYTES
-from jaxdec.run.program import Program, weight_bytes
+from jaxdec.run import execution
+from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.workdir.state import TrainState
 from jaxdec.xla import donation, small_programs
-from jaxdec.xla.jaxprs import has_convolution
 
-MAX_BYTES = 2**28  # The weights of all workers, of which a tape holds up to three copies.
 _STEPS = 10  # A call takes at most this many steps, so that Ctrl-C acts promptly.
-
-
-def suits(run: Run) -> bool:
-    """Returns whether the run allows a tape, the models fit on it, and the data are arrays."""
-    settings, model = run.settings, run.program.model
-    fits = weight_bytes(model, settings.nodes) <= MAX_BYTES and settings.mesh.data == 1
-    return fits and run.data.reads_table and "step_loop" not in settings.disable_passes
-
-
-def gains(program: Program, update: jax.stages.Traced) -> bool:
-    """Returns whether a loop is faster. On a CPU, convolutions can take ten times as long in it."""
-    return not (program.placement.platform == "cpu" and has_convolution(update.jaxpr.eqns))
 
 
 def jit(play: Callable[..., Any], program: Program, update: jax.stages.Traced) -> donation.Jit:
@@ -54,13 +41,14 @@ def jit(play: Callable[..., Any], program: Program, update: jax.stages.Traced) -
 
 
 def make(run: Run, start: TrainState, count: int) -> "ReplicaTape | None":
-    """Returns a tape for `count` replicas, if it suits the run and is faster."""
-    if not suits(run):
+    """Returns a tape for `count` replicas, unless the run executes single updates."""
+    play, update, arguments = _player(run.program, start)
+    if execution.choose(run.program, run.data, update, *arguments).steps != "tape":
         return None
-    play, update = _player(run.program, start)
-    if not gains(run.program, update):
-        return None
-    return ReplicaTape(run, start, count, jit(play, run.program, update))
+    traced = update.trace(arguments[0], run.program.batches[0], *arguments[1:])
+    return ReplicaTape(
+        run, start, count, jit(functools.partial(play, traced.out_info[1]), run.program, traced)
+    )
 
 
 class Tape(abc.ABC):
@@ -191,10 +179,13 @@ class _Rows(TimingOnlyReplica):
         return old, self.current
 
 
-def _player(program: Program, start: TrainState) -> tuple[Callable[..., Any], jax.stages.Traced]:
+def _player(
+    program: Program, start: TrainState
+) -> tuple[Callable[..., Any], jax.stages.Wrapped, tuple[Any, ...]]:
     """Returns a function that computes the events of a tape as a `Replica` would.
 
-    The second result is the trace of one update.
+    It takes the shapes of an update's metrics first. The other results are one update, and the
+    shapes of its arguments except the batch.
 
     An update is (worker, number of its gradient, step, number of the replica's update, replica, row
     that was read, old row, new row, number of earlier averages). An average is (exchange, row that
@@ -205,8 +196,8 @@ def _player(program: Program, start: TrainState) -> tuple[Callable[..., Any], ja
     update = build.make_update_fn(program, is_nested=True)
 
     @jax.jit
-    def applied(read: Any, model: Model, frozen: PyTree, batch: PyTree, event: jax.Array) -> Any:
-        worker, number, step, count = event[:4]
+    def applied(models: Any, batch: PyTree, frozen: PyTree, event: jax.Array) -> Any:
+        (read, model), (worker, number, step, count) = models, event[:4]
         metrics, grads, statistics = gradient(*read, frozen, batch, worker, number)
         changes = grads, read[1], statistics
         return replica.updated(update, shared, model, *changes, step, count), metrics
@@ -221,7 +212,9 @@ def _player(program: Program, start: TrainState) -> tuple[Callable[..., Any], ja
         model = replica.averaged(pairing, shared, model, snapshot, received, has_changed=True)
         return put(rows, new, (model.params, model.statistics))
 
-    def play(state: Any, frozen: Any, batches: Any, updates: Any, averages: Any, count: Any) -> Any:
+    def play(
+        shapes: Any, state: Any, frozen: Any, batches: Any, updates: Any, averages: Any, count: Any
+    ) -> Any:
         def prepared(i: Any, done: Any, rows: Any, opt_states: PyTree) -> Any:
             """Computes the averages that precede update `i`, and reads the models for it."""
             *_, owner, read, old, _, earlier = updates[i]
@@ -234,21 +227,19 @@ def _player(program: Program, start: TrainState) -> tuple[Callable[..., Any], ja
         def body(i: jax.Array, carry: Any) -> Any:
             (rows, opt_states, models), found = carry
             *_, owner, _, _, new, done = updates[i]
-            model, metrics = applied(*models, frozen, take(batches, i), updates[i])
+            model, metrics = applied(models, take(batches, i), frozen, updates[i])
             rows = put(rows, new, (model.params, model.statistics))
             opt_states = put(opt_states, owner, model.opt_state)
             return prepared(i + 1, done, rows, opt_states), put(found, i, metrics)
 
-        found = jax.tree.map(lambda x: jnp.zeros(len(updates), x.dtype), traced.out_info[1])
+        found = jax.tree.map(lambda x: jnp.zeros(len(updates), x.dtype), shapes)
         first = prepared(0, np.int32(0), (state.params, state.statistics), state.opt_state)
         ((params, statistics), opt_states, _), found = lax.fori_loop(0, count, body, (first, found))
         return TrainState(state.step, params, statistics, opt_states), found
 
     one = jax.eval_shape(take, Model(start.params, start.opt_state, start.statistics), 0)
     event = jax.ShapeDtypeStruct((9,), np.int32)
-    inputs = program.model.frozen, program.batches[0], event
-    traced = applied.trace((one.params, one.statistics), one, *inputs)
-    return play, traced
+    return play, applied, (((one.params, one.statistics), one), program.model.frozen, event)
 
 
 @jax.jit

@@ -28,6 +28,7 @@ from jaxdec.loop.reporter import Reporter, due
 from jaxdec.loop.resuming import restore
 from jaxdec.loop.run_context import RunContext
 from jaxdec.loop.store import Store
+from jaxdec.run import execution
 from jaxdec.run.run import Run
 from jaxdec.workdir import stored
 from jaxdec.workdir.array_names import named_leaves
@@ -153,8 +154,10 @@ def _train_synchronous(
 
     seconds_at(int(session.state.step))  # A resumed run may have nothing left to record.
     session.log.amend = dated
-    sent = spmd.train(session)["bytes_sent_per_node_per_step"]
-    return method.summary() | {"bytes_sent_per_node_per_step": sent}
+    measured = spmd.train(session)
+    return method.summary() | {
+        x: measured[x] for x in ("bytes_sent_per_node_per_step", "execution")
+    }
 
 
 def _train_asynchronous(
@@ -196,7 +199,8 @@ def _train_asynchronous(
         shared_data.warn_if_unequal(throughput.shares)
     if session.folder is not None:
         method.save_mixing(session.folder)
-    return method.summary() | {"bytes_sent_per_node_per_step": sent}
+    how = dataclasses.asdict(execution.of_workers(method.tape is not None))
+    return method.summary() | {"bytes_sent_per_node_per_step": sent, "execution": how}
 
 
 def _check_repeated(repeated: TrainState, session: RunContext) -> None:
@@ -216,7 +220,7 @@ def _bytes(method: methods.Method, throughput: Throughput, size: int) -> int:
     if isinstance(method.events, WaitFree):
         return method.events.sent
     if isinstance(method.events, AdPsgd):
-        return size * int(method.events.meetings.sum())
+        return size * 2 * method.events.exchanges
     return size * 2 * throughput.gradients
 
 

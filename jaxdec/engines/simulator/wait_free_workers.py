@@ -21,7 +21,7 @@ from jaxdec.engines.simulator import tape
 from jaxdec.engines.simulator.ad_psgd import Gradient
 from jaxdec.engines.simulator.mailboxes import EMPTY, Call, Mailbox, MailboxGossip, refuse
 from jaxdec.engines.simulator.tape import put, take
-from jaxdec.run import schedules
+from jaxdec.run import execution, schedules
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.run.step import shared_key
@@ -41,12 +41,13 @@ def make(run: Run, start: TrainState, gradient: Callable[[], Gradient]) -> "Work
     one = jax.eval_shape(take, models, 0)
     calls = _calls_of(program, one.opt_state)
     mailboxes = [(_zeros(x.arrays, x.slots), np.zeros(x.slots, np.int32)) for x in calls]
-    if tape.suits(run) and n * tree_bytes(mailboxes) <= tape.MAX_BYTES:
-        applied = jax.jit(functools.partial(_applied, program, calls))
-        counters = jax.ShapeDtypeStruct((), np.int32)
-        inputs = one, mailboxes, program.model.frozen, program.batches[0]
-        traced = applied.trace(*[counters] * 3, *inputs)
-        if tape.gains(program, traced) and (due := _due(traced, n)):
+    applied = jax.jit(functools.partial(_applied, program, calls))
+    others = program.model.frozen, *[jax.ShapeDtypeStruct((), np.int32)] * 3
+    fits = n * tree_bytes(mailboxes) <= execution.MAX_TAPE_BYTES
+    chosen = execution.choose(program, run.data, applied, (one, mailboxes), *others, may_loop=fits)
+    if chosen.steps == "tape":
+        traced = applied.trace((one, mailboxes), program.batches[0], *others)
+        if due := _due(traced, n):
             play = functools.partial(_play, applied, calls, traced.out_info[-1])
             return OnTape(run, models, calls, tape.jit(play, program, traced), due)
     return OneByOne(program, models, calls, gradient())
@@ -164,7 +165,7 @@ def _play(
     def body(i: jax.Array, carry: Any) -> Any:
         ((models, messages), read), found = carry
         counters, writes, *_ = jnp.split(updates[i], ends)
-        _, posted, model, metrics = applied(*counters, *read, frozen, take(batches, i))
+        _, posted, model, metrics = applied(read, take(batches, i), frozen, *counters)
         messages = list(map(put, messages, writes, posted))
         return prepared(i + 1, put(models, counters[0], model), messages), put(found, i, metrics)
 
@@ -175,7 +176,7 @@ def _play(
 
 def _applied(program: Program, calls: list[Call], *given: Any) -> Any:
     """Returns whether each call sends, their messages, a worker's next model, and its metrics."""
-    worker, count, step, model, mailboxes, frozen, batch = given
+    (model, mailboxes), batch, frozen, worker, count, step = given
     metrics, grads, statistics = make_pure_gradient(program)(
         model.params, model.statistics, frozen, batch, worker, count
     )
@@ -189,8 +190,8 @@ def _due(traced: jax.stages.Traced, n: int) -> _Due | None:
     """Extracts from `_applied` which calls send. Returns None if that may depend on the models."""
     whole, flags = traced.jaxpr, len(traced.out_info[0])
     part = internals.replace_jaxpr(whole.jaxpr, outvars=whole.jaxpr.outvars[:flags])
-    _, by_count, by_step, *by_others = internals.dce_jaxpr(part)[1]
-    part, _ = internals.dce_jaxpr(part, [True, True, True, *by_others])
+    *by_others, _, by_count, by_step = internals.dce_jaxpr(part)[1]
+    part, _ = internals.dce_jaxpr(part, [*by_others, True, True, True])
     if any(by_others) or part.effects:
         return None
     of_worker = core.jaxpr_as_fun(core.ClosedJaxpr(part, whole.consts))

@@ -68,8 +68,8 @@ def pace(
         *_, last = events
     # Each pairwise average is a projection (W² = W), so the mean matrix also gives the contraction
     # of squared distances.
-    exchanges = events.meetings.sum() / 2 / steps
-    left = (1 - gap(mixing(events.meetings))) ** (exchanges / 2)
+    exchanges = events.exchanges / steps
+    left = (1 - gap(mixing(events.meetings, n))) ** (exchanges / 2)
     return Pace(
         last.seconds / steps, cluster.network.sent / steps / n, float(left), 2 * exchanges / n
     )

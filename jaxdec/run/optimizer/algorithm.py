@@ -22,7 +22,6 @@ from jaxdec.config.settings import Settings
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.gossip.gossip import PUSH_SCOPE
-from jaxdec.gossip.looked_up import LookedUp
 from jaxdec.models.adapters.base import by_name, picked, replaced
 from jaxdec.run.optimizer import (
     chosen_rounds,
@@ -139,8 +138,6 @@ class Algorithm:
         gossip = dataclasses.replace(gossip, explicit_phase=True, safeguards=False)
         if not self.has_method:
             gossip = dataclasses.replace(gossip, equal_phases=True)
-            if self.settings.lift == "simulate" and type(gossip) is Gossip:
-                gossip = gossip._copy_as(LookedUp)
         tx = self._transform(gossip)
         if self.state_dtypes:
             tx = _with_dtypes(tx, self.state_dtypes)

@@ -1,0 +1,89 @@
+"""Chooses how the steps of a run execute. docs/design.md has a table of the choices."""
+
+import dataclasses
+from typing import Any, Literal
+
+import jax
+import numpy as np
+
+from jaxdec._arrays import tree_bytes
+from jaxdec.run.program import Program, weight_bytes
+from jaxdec.run.run_data import RunData
+from jaxdec.xla.dispatch import Lifted
+from jaxdec.xla.jaxprs import has_convolution, work_of
+from jaxdec.xla.per_node import Simulated
+
+# With a larger batch for all nodes, the cost of a call no longer matters.
+MAX_BATCH_BYTES = 2**20
+MAX_TAPE_BYTES = 2**28  # The weights of all workers, of which a tape holds up to three copies.
+# On a CPU, a convolution takes up to ten times as long in a loop. A tape still pays if a gradient
+# has fewer FLOPs than this, and the run has enough gradients to repay compiling it.
+MAX_TAPE_FLOPS, MIN_TAPE_GRADIENTS = 4e6, 900
+
+
+@dataclasses.dataclass(frozen=True)
+class Execution:
+    """How the steps of a run execute.
+
+    Attributes:
+      nodes: How the code of one node is mapped over all nodes.
+      steps: Whether a call takes one step, a loop of steps, or a tape of asynchronous events.
+      rounds: How a step selects its mixing matrix.
+    """
+
+    nodes: Literal["shard_map", "vmap", "node_by_node"]
+    steps: Literal["single", "loop", "tape"]
+    rounds: Literal["static", "switch_gossip", "switch_step", "data"]
+
+
+def of_workers(has_tape: bool) -> Execution:
+    """Returns the record for asynchronous workers on the virtual clock."""
+    return Execution("node_by_node", "tape" if has_tape else "single", "data")
+
+
+def choose(
+    program: Program,
+    run_data: RunData,
+    step: Lifted | jax.stages.Wrapped,
+    state: Any,
+    *others: Any,
+    may_loop: bool = True,
+) -> Execution:
+    """Returns how a run executes. A resumed run gets the same answer, and so the same bits.
+
+    Args:
+      program: The run's program.
+      run_data: Its data.
+      step: The step of all nodes, `(state, batch, *others, phase=)`. For asynchronous workers on
+        the virtual clock, it is the jitted update of one, `(state, batch, *others)`.
+      state: The step's first argument, or its shapes.
+      *others: The arguments after the batch, or their shapes.
+      may_loop: False if the caller can take only single steps.
+    """
+    settings, is_cpu = program.settings, program.placement.platform == "cpu"
+    may_loop &= run_data.reads_table and "step_loop" not in settings.disable_passes
+    if not isinstance(step, Lifted):
+        fits = weight_bytes(program.model, settings.nodes) <= MAX_TAPE_BYTES
+        tapes = may_loop and fits and settings.mesh.data == 1
+        if tapes and is_cpu:
+            equations = step.trace(state, program.batches[0], *others).jaxpr.eqns
+            is_long = settings.steps * settings.nodes >= MIN_TAPE_GRADIENTS
+            is_light = sum(map(work_of, equations)) < MAX_TAPE_FLOPS
+            tapes = (is_long and is_light) or not has_convolution(equations)
+        return of_workers(tapes)
+    rounds: Any = "data" if program.given_rounds else "static"
+    if not isinstance(step, Simulated):
+        return Execution("shard_map", "single", rounds)
+    batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), program.step_batch())
+    arguments, phase = (state, batch, *others), program.phases[0]
+    if not step.is_one_program(*arguments, phase=phase):
+        return Execution("node_by_node", "single", rounds)
+    is_plain = not (program.given_rounds or program.shares or jax.process_count() > 1)
+    loops = may_loop and is_plain and program.is_small and tree_bytes(batch) <= MAX_BATCH_BYTES
+    # On a CPU, the convolutions of vmapped nodes take twice as long inside a loop.
+    if not loops or (is_cpu and has_convolution(step.trace(*arguments, phase=phase).jaxpr.eqns)):
+        return Execution("vmap", "single", rounds)
+    if len(set(program.phases)) > 1:
+        only_gossip_reads_phase = not (settings.sync or program.algorithm.has_method)
+        rounds = "switch_gossip" if only_gossip_reads_phase else "switch_step"
+    return Execution("vmap", "loop", rounds)
