@@ -6,7 +6,7 @@ Run: python -m experiments.gpu_check --out=gpu.json   (--small for a CPU, in a m
 2. Measures tokens per second for a 20 M-parameter Llama-style model on 4 and 8 simulated nodes:
    with gossip, without it, with all-reduce, and with nodes run sequentially. If there are several
    devices, it also runs one node per device.
-3. Times the three models of `experiments/throughput` on 1 to 64 simulated nodes: vmapped, node by
+3. Times the three models of `cost/throughput.py` on 1 to 64 simulated nodes: vmapped, node by
    node, and in a torch loop if torch supports the device.
 
 Writes the results, hardware and command as JSON after each stage, and prints tables at the end.
@@ -32,7 +32,7 @@ from rich.table import Table
 
 import jaxdec
 from configs import default
-from experiments.throughput import simulated
+from experiments.cost import throughput as simulated
 from jaxdec import models
 from jaxdec.config import factories
 from jaxdec.run import build as runs

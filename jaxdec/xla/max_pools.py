@@ -42,7 +42,7 @@ def _entries(x: jax.Array, params: dict[str, Any]) -> list[jax.Array]:
 
 
 def _pool(x: jax.Array, **params: Any) -> jax.Array:
-    return functools.reduce(jnp.maximum, _entries(x, params))
+    return lax.optimization_barrier(functools.reduce(jnp.maximum, _entries(x, params)))
 
 
 def _gradient(cotangent: jax.Array, x: jax.Array, **params: Any) -> jax.Array:
@@ -53,7 +53,7 @@ def _gradient(cotangent: jax.Array, x: jax.Array, **params: Any) -> jax.Array:
     for i, entry in enumerate(others, 1):
         stays = best >= entry
         chosen, best = jnp.where(stays, chosen, i), jnp.where(stays, best, entry)
-    chosen = lax.optimization_barrier(chosen)
+    chosen, cotangent = lax.optimization_barrier((chosen, cotangent))
 
     tiles = [-(-size // stride) for size, stride in zip(window, strides, strict=True)]
     numbers = np.full(np.multiply(tiles, strides), -1, np.int32)

@@ -17,7 +17,7 @@ from PIL import Image
 from tensorflow_datasets.core.hashing import Hasher
 
 import jaxdec
-from experiments.input import run as stand_in
+from experiments.cost import decoding as stand_in
 from jaxdec import data
 from jaxdec.config import serialization
 from jaxdec.data.vision import (

@@ -12,9 +12,10 @@ import jaxdec
 from configs import pretrain
 from experiments import logistic
 from experiments import study as studies
+from experiments.cost import small_jaxdec as with_jaxdec
+from experiments.cost import small_plain as plain
+from experiments.cost import small_problem as problem
 from experiments.slow_links import baselines
-from experiments.small_runs import plain, problem, with_jaxdec
-from experiments.throughput import simulated
 from experiments.worth import rows, search, tasks
 from jaxdec.algorithms import outer_rates
 from jaxdec.planning import token_cost
@@ -45,20 +46,15 @@ def test_tables_are_the_results(name):
         assert "FILL" not in readme + (FOLDER / name / "run.py").read_text()
 
 
-def test_tables_of_throughput_are_the_results():
-    readme = (FOLDER / "throughput" / "README.md").read_text()
-    for title, table in simulated.tables().items():
-        assert f"<!-- table {title} -->\n{table}\n<!-- /table -->" in readme
+COSTS = [x.stem for x in sorted(FOLDER.glob("cost/*.py")) if "\ndef tables(" in x.read_text()]
 
 
 @pytest.mark.parametrize(
     ("name", "part"),
     [
-        ("memory", "mpi"),
-        ("input", "cost"),
+        *(("cost", part) for part in COSTS),
         ("trans_de_en", "packing"),
         ("ad_psgd", "many_workers"),
-        ("small_runs", "features"),
         ("vision_variety", "detection.run"),
     ],
 )

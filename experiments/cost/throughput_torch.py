@@ -1,6 +1,6 @@
 """The torch baselines for simulated nodes: a loop over n models, optionally compiled or parallel.
 
-`simulated.py` starts this script as a subprocess. It reads a number of steps from each line of its
+`throughput.py` starts this script as a subprocess. It reads a number of steps from each line of its
 input, runs them, and prints the seconds per step.
 """
 

@@ -1,11 +1,10 @@
 """Measures the CPU time that `fit` needs for its first step, beside that of a plain JAX step.
 
-Run: python -m experiments.startup.run   (about two CPU minutes)
+Run: python -m experiments.cost.startup   (about two CPU minutes)
 """
 
 import functools
 import json
-import pathlib
 import sys
 import tempfile
 import time
@@ -19,10 +18,10 @@ import numpy as np
 import optax
 
 from experiments import study
+from experiments.cost import timing
 from jaxdec import fit
 from jaxdec.identity import saved
 
-FOLDER = pathlib.Path(__file__).parent
 ARRAYS = (250, 500, 1000)
 BATCH = np.ones((16, 8), np.float32)
 OPTIMIZER = optax.adamw(1e-3)
@@ -86,17 +85,17 @@ def tables() -> dict[str, str]:
     rows = [
         [f"{line['arrays']:,}", f"{line['plain']:.1f}"]
         + [f"{line[name]:.1f} ({line[name] / line['plain']:.1f}×)" for name in ("fit", "check")]
-        for line in study.read_lines(FOLDER)
+        for line in timing.read("startup")
     ]
     header = ["arrays", "plain JAX step", "`fit` with a workdir", "of which the check"]
-    return {"seconds": study.markdown(header, rows)}
+    return {"startup": study.markdown(header, rows)}
 
 
 def main() -> None:
-    measured = functools.partial(study.in_new_process, "experiments.startup.run")
+    measured = functools.partial(timing.measured, "startup", **timing.UNCACHED)
     lines = [{"arrays": n} | measured("plain", n) | measured("fit", n) for n in ARRAYS]
-    study.write_lines(FOLDER, lines)
-    study.report(FOLDER, tables())
+    timing.write("startup", lines)
+    study.report(timing.FOLDER, tables())
 
 
 if __name__ == "__main__":

@@ -1,13 +1,9 @@
 """Times a training step with `gossip.send` beside one with `gossip.neighbours`, on simulated rings.
 
-Run: python -m experiments.send.run
-
-Writes results.jsonl, and updates the README's table.
+Run: python -m experiments.cost.send
 """
 
 import itertools
-import os
-import pathlib
 from typing import Any
 
 import jax
@@ -17,9 +13,9 @@ import optax
 
 import jaxdec
 from experiments import study
-from experiments.many_nodes import workload
+from experiments.cost import many_nodes_problem as workload
+from experiments.cost import timing
 
-HERE = pathlib.Path(__file__).parent
 CALLS, NODES, REPEATS = ("neighbours", "send"), (100, 1000), 5
 
 
@@ -65,7 +61,7 @@ def measure(call: str, nodes: str) -> dict[str, Any]:
 
 
 def tables() -> dict[str, str]:
-    lines, rows = study.read_lines(HERE), []
+    lines, rows = timing.read("send"), []
 
     def values(name: str, call: str, nodes: int) -> np.ndarray:
         return np.array([x[name] for x in lines if (x["call"], x["nodes"]) == (call, nodes)])
@@ -80,11 +76,10 @@ def tables() -> dict[str, str]:
 
 
 def main() -> None:
-    os.environ["MALLOC_ARENA_MAX"] = "1"  # See experiments/many_nodes.
     cases = itertools.product(range(REPEATS), NODES, CALLS)
-    lines = [study.in_new_process("experiments.send.run", call, n) for _, n, call in cases]
-    study.write_lines(HERE, lines)
-    study.report(HERE, tables())
+    lines = [timing.measured("send", call, n, MALLOC_ARENA_MAX="1") for _, n, call in cases]
+    timing.write("send", lines)
+    study.report(timing.FOLDER, tables())
 
 
 if __name__ == "__main__":

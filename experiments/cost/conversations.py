@@ -1,6 +1,6 @@
 """Measures how long a file of conversations takes to load, beside `apply_chat_template`.
 
-Run: python -m experiments.tokenization.run   (about five CPU minutes; needs transformers)
+Run: python -m experiments.cost.conversations   (about five CPU minutes; needs transformers)
 """
 
 import itertools
@@ -14,9 +14,9 @@ import time
 from collections.abc import Callable
 
 from experiments import study
+from experiments.cost import timing
 from jaxdec import data
 
-FOLDER = pathlib.Path(__file__).parent
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 COUNTS = (10_000, 30_000, 100_000)
 STARTS = ("transformers", "first", "second")
@@ -78,12 +78,12 @@ def measure(start: str, path: str) -> dict[str, float]:
 
 def tables() -> dict[str, str]:
     rows = []
-    for line in study.read_lines(FOLDER):
+    for line in timing.read("conversations"):
         theirs, *ours = (line[start]["seconds"] for start in STARTS)
         seconds = [f"{theirs:.1f}", *(f"{x:.1f} ({x / theirs:.2f}×)" for x in ours)]
         rows.append([f"{line['count']:,}", *seconds, f"{line['first']['megabytes']:,.0f}"])
     header = ["conversations", "`apply_chat_template`", "first start", "second start", "memory, MB"]
-    return {"seconds": study.markdown(header, rows)}
+    return {"conversations": study.markdown(header, rows)}
 
 
 def main() -> None:
@@ -91,12 +91,11 @@ def main() -> None:
     for count in COUNTS:
         with tempfile.TemporaryDirectory() as folder:
             write(path := pathlib.Path(folder, "chats.jsonl"), count)
-            module = "experiments.tokenization.run"
-            found = {start: study.in_new_process(module, start, path) for start in STARTS}
+            found = {start: timing.measured("conversations", start, path) for start in STARTS}
         assert len({each["learned"] for each in found.values()}) == 1, found
         lines.append({"count": count} | found)
-    study.write_lines(FOLDER, lines)
-    study.report(FOLDER, tables())
+    timing.write("conversations", lines)
+    study.report(timing.FOLDER, tables())
 
 
 if __name__ == "__main__":

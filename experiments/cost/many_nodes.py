@@ -1,53 +1,47 @@
 """Times a step of many simulated nodes beside a round of FedJAX. See README.md.
 
-Usage: python -m experiments.many_nodes.run PYTHON_WITH_FEDJAX
+Usage: python -m experiments.cost.many_nodes PYTHON_WITH_FEDJAX
 """
 
-import json
-import os
-import pathlib
-import subprocess
 import sys
 from typing import Any
 
 from experiments import study
+from experiments.cost import timing
 
-FOLDER = pathlib.Path(__file__).parent
 # Makes glibc reuse freed memory. jaxdec sets the last two itself.
 MALLOC = {"MALLOC_ARENA_MAX": "1", "MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**40)}
 PMAP = {"XLA_FLAGS": "--xla_force_host_platform_device_count=2", "JAX_PMAP_NO_RANK_REDUCTION": "0"}
 FEDJAX, LARGE = "FedJAX, FedAvg", "jaxdec, a new graph per step, `each_node`"
 # The script, its options and its environment.
 CASES: dict[str, tuple[str, list[str], dict[str, str]]] = {
-    FEDJAX: ("fedjax_rounds", ["jit"], MALLOC),
-    "FedJAX, FedAvg, `pmap` on both cores": ("fedjax_rounds", ["pmap"], MALLOC | PMAP),
-    "jaxdec, FedAvg, arrays": ("jaxdec_steps", ["fedavg", "arrays"], MALLOC),
-    "jaxdec, FedAvg, `each_node`": ("jaxdec_steps", ["fedavg", "each_node"], MALLOC),
-    "jaxdec, FedAvg, `each_node`, default allocator": ("jaxdec_steps", ["fedavg", "each_node"], {}),
-    "jaxdec, a new graph per step, arrays": ("jaxdec_steps", ["changing", "arrays"], MALLOC),
-    LARGE: ("jaxdec_steps", ["changing", "each_node"], MALLOC),
+    FEDJAX: ("many_nodes_fedjax", ["jit"], MALLOC),
+    "FedJAX, FedAvg, `pmap` on both cores": ("many_nodes_fedjax", ["pmap"], MALLOC | PMAP),
+    "jaxdec, FedAvg, arrays": ("many_nodes_jaxdec", ["fedavg", "arrays"], MALLOC),
+    "jaxdec, FedAvg, `each_node`": ("many_nodes_jaxdec", ["fedavg", "each_node"], MALLOC),
+    "jaxdec, FedAvg, `each_node`, default allocator": (
+        "many_nodes_jaxdec",
+        ["fedavg", "each_node"],
+        {},
+    ),
+    "jaxdec, a new graph per step, arrays": ("many_nodes_jaxdec", ["changing", "arrays"], MALLOC),
+    LARGE: ("many_nodes_jaxdec", ["changing", "each_node"], MALLOC),
 }
 
 
 def measure(name: str, nodes: int, fedjax_python: str) -> dict[str, Any]:
     """Runs a case in a new process."""
     script, options, environment = CASES[name]
-    python, steps = (fedjax_python, 8) if script == "fedjax_rounds" else (sys.executable, 64)
-    module = f"experiments.many_nodes.{script}"
-    done = subprocess.run(
-        [python, "-m", module, str(nodes), *options, str(steps)],
-        env=os.environ | environment | {"JAX_PLATFORMS": "cpu"},
-        stdout=subprocess.PIPE,
-        check=True,
-    )
-    line = {"case": name, "nodes": nodes, "steps": steps} | json.loads(done.stdout)
+    python, steps = (fedjax_python, 8) if script == "many_nodes_fedjax" else (sys.executable, 64)
+    found = timing.measured(script, nodes, *options, steps, python=[python], **environment)
+    line = {"case": name, "nodes": nodes, "steps": steps} | found
     print(line, flush=True)
     return line
 
 
 def tables() -> dict[str, str]:
     """Returns the README's tables."""
-    lines = {(line["case"], line["nodes"]): line for line in study.read_lines(FOLDER)}
+    lines = {(line["case"], line["nodes"]): line for line in timing.read("many_nodes")}
 
     def cell(name: str, nodes: int) -> str:
         best = min(lines[case, nodes]["ms"] for case in CASES if case.startswith(FEDJAX))
@@ -60,7 +54,7 @@ def tables() -> dict[str, str]:
     speeds = [[name, cell(name, 100), cell(name, 1000)] for name in CASES]
     units = {"ms": "ms per step", "seconds": "s for the whole `fit`", "megabytes": "peak MB"}
     return {
-        "speed": study.markdown(["ms per step or round", "100 nodes", "1,000 nodes"], speeds),
+        "many_nodes": study.markdown(["ms per step or round", "100 nodes", "1,000 nodes"], speeds),
         "growth": study.markdown(
             ["", "1,000 nodes", "10,000 nodes", "growth"], [growth(*x) for x in units.items()]
         ),
@@ -70,8 +64,8 @@ def tables() -> dict[str, str]:
 def main(fedjax_python: str) -> None:
     """Measures all cases, and updates the results and the README."""
     runs = [(name, nodes) for nodes in (100, 1000) for name in CASES] + [(LARGE, 10_000)]
-    study.write_lines(FOLDER, [measure(*each, fedjax_python) for each in runs])
-    study.report(FOLDER, tables())
+    timing.write("many_nodes", [measure(*each, fedjax_python) for each in runs])
+    study.report(timing.FOLDER, tables())
 
 
 if __name__ == "__main__":

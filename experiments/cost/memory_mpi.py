@@ -1,4 +1,4 @@
-"""Memory and time of one MPI process: python -m experiments.memory.mpi [NODES ...]."""
+"""Memory and time of one MPI process: python -m experiments.cost.memory_mpi [NODES ...]."""
 
 import collections
 import contextlib
@@ -7,7 +7,6 @@ import functools
 import json
 import os
 import pathlib
-import subprocess
 import sys
 import tempfile
 import threading
@@ -21,13 +20,14 @@ import optax
 
 import jaxdec
 from experiments import study
-from experiments.memory import stages
-from experiments.memory.run import ALLOCATOR
+from experiments.cost import memory_stages as stages
+from experiments.cost import timing
+from experiments.cost.memory import ALLOCATOR
 from jaxdec.loop.reporter import Reporter
 from jaxdec.loop.reporting import plots
 from jaxdec.loop.store import Store
 
-FOLDER, RESULTS = pathlib.Path(__file__).parent, "mpi.jsonl"
+RESULTS = "ranks.jsonl"  # The ranks append to it.
 NODES, WIDTH, STEPS = (2, 4, 8), 1000, 10
 MODEL_BYTES = 4 * stages.LAYERS * WIDTH**2
 RUNS: dict[str, dict[str, Any]] = {
@@ -128,7 +128,7 @@ def run_rank(root: pathlib.Path) -> None:
 
 def tables() -> dict[str, str]:
     """Returns the README's tables for the host engine."""
-    lines = study.read_lines(FOLDER, RESULTS)
+    lines = timing.read("memory_mpi")
 
     def table(field: str, summarize: Callable[[list[float]], str]) -> str:
         def cell(stage: str, n: int) -> str:
@@ -150,12 +150,13 @@ def main() -> None:
     for nodes in map(int, sys.argv[1:] or NODES):
         with tempfile.TemporaryDirectory() as root:
             launch = ["-m", "jaxdec", "launch", "--engine=host", f"--processes={nodes}"]
-            environment = os.environ | ALLOCATOR | {"PYTHONPATH": str(FOLDER.parents[1])}
-            subprocess.run([sys.executable, *launch, __file__, root], check=True, env=environment)
+            timing.run(
+                *launch, __file__, root, PYTHONPATH=str(timing.FOLDER.parents[1]), **ALLOCATOR
+            )
             new = study.read_lines(pathlib.Path(root), RESULTS)
-        old = study.read_lines(FOLDER, RESULTS) if (FOLDER / RESULTS).exists() else []
-        study.write_lines(FOLDER, [x for x in old if x["nodes"] != nodes] + new, RESULTS)
-    study.report(FOLDER, tables())
+        old = timing.read("memory_mpi")
+        timing.write("memory_mpi", [x for x in old if x["nodes"] != nodes] + new)
+    study.report(timing.FOLDER, tables())
 
 
 if __name__ == "__main__":

@@ -1,16 +1,15 @@
 """Compares the step time of simulated nodes with four ways to train as many models in torch.
 
-Run: python -m experiments.throughput.simulated [--models cnn gpt] [--nodes 8]
+Run: python -m experiments.cost.throughput [--models cnn gpt] [--nodes 8]
      needs torch, and a C++ compiler for torch.compile
 
-Updates simulated.jsonl and the README's table. A step is the gradient, gossip and Adam update of
+Updates its results and the README's table. A step is the gradient, gossip and Adam update of
 all nodes.
 """
 
 import argparse
 import contextlib
 import json
-import pathlib
 import subprocess
 import sys
 import time
@@ -26,11 +25,11 @@ import optax
 from flax import nnx
 
 import jaxdec
-from experiments.study import markdown, read_lines, report, write_lines
+from experiments.cost import timing
+from experiments.study import markdown, report
 from jaxdec import models
 from jaxdec.xla.per_node import cores
 
-HERE = pathlib.Path(__file__).parent
 STARTS = 2  # Times vary by about 10 % between process starts.
 ROUNDS = 10
 NODES = (8,)
@@ -56,7 +55,7 @@ class Cnn(nnx.Module):
         return self.head(nnx.relu(self.dense(x.reshape(len(x), -1))))
 
 
-# Each model and its per-node input shape. torch_loop.py defines the same models.
+# Each model and its per-node input shape. throughput_torch.py defines the same models.
 MODELS: dict[str, tuple[Callable[[nnx.Rngs], nnx.Module], tuple[int, ...]]] = {
     "cnn": (Cnn, (32, 28, 28, 1)),
     "resnet20": (lambda rngs: models.ResNet20((32, 32, 3), 10, rngs=rngs), (16, 32, 32, 3)),
@@ -122,14 +121,21 @@ class NoTorchError(RuntimeError):
 
 
 class Torch:
-    """Controls a torch_loop.py subprocess. Calling it times a number of steps.
+    """Controls a throughput_torch.py subprocess. Calling it times a number of steps.
 
     Raises:
       NoTorchError: If the subprocess fails to start.
     """
 
     def __init__(self, name: str, nodes: int, device: str = "cpu", flags: Sequence[str] = ()):
-        command = [sys.executable, str(HERE / "torch_loop.py"), name, str(nodes), device, *flags]
+        command = [
+            sys.executable,
+            str(timing.FOLDER / "throughput_torch.py"),
+            name,
+            str(nodes),
+            device,
+            *flags,
+        ]
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
@@ -187,13 +193,13 @@ def compare(name: str, nodes: int) -> dict[str, Any]:
 
 
 def tables() -> dict[str, str]:
-    """Returns the README's table from simulated.jsonl."""
+    """Returns the README's table."""
 
     def ratio(result: dict[str, Any]) -> str:
         return "{:.2f} ({:.2f} … {:.2f})".format(result["ratio"], *result["quartiles"])
 
     rows = []
-    for line in read_lines(HERE, "simulated.jsonl"):
+    for line in timing.read("throughput"):
         results = [line["against"][baseline] for baseline in BASELINES]
         loop, fastest = results[0], min(results, key=lambda result: result["ms"][1])
         times = [f"{ms:.0f}" for ms in (loop["ms"][0], *(each["ms"][1] for each in results))]
@@ -201,7 +207,7 @@ def tables() -> dict[str, str]:
             [TITLES[line["model"]], str(line["nodes"]), *times, ratio(loop), ratio(fastest)]
         )
     header = ["model and batch per node", "nodes", "jaxdec", *BASELINES]
-    return {"simulated": markdown([*header, "jaxdec / loop", "jaxdec / fastest"], rows)}
+    return {"throughput": markdown([*header, "jaxdec / loop", "jaxdec / fastest"], rows)}
 
 
 def main() -> None:
@@ -209,13 +215,13 @@ def main() -> None:
     parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
     parser.add_argument("--nodes", nargs="+", type=int, default=NODES, help="powers of two")
     args = parser.parse_args()
-    results = {(x["model"], x["nodes"]): x for x in read_lines(HERE, "simulated.jsonl")}
+    results = {(x["model"], x["nodes"]): x for x in timing.read("throughput")}
     for name in args.models:
         for nodes in args.nodes:
             results[name, nodes] = compare(name, nodes)
             print(json.dumps(results[name, nodes]), flush=True)
-            write_lines(HERE, results.values(), "simulated.jsonl")
-    report(HERE, tables())
+            timing.write("throughput", results.values())
+    report(timing.FOLDER, tables())
 
 
 if __name__ == "__main__":

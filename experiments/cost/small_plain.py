@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from experiments.small_runs import problem
+from experiments.cost import small_problem as problem
 
 
 def train(method: str, nodes: int, rows: jax.Array, rate: jax.Array) -> Any:

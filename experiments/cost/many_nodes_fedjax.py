@@ -7,7 +7,7 @@ import time
 import fedjax
 import jax
 
-from experiments.many_nodes import workload
+from experiments.cost import many_nodes_problem as workload
 
 UNTIMED = 1
 

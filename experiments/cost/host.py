@@ -1,11 +1,9 @@
 """Measures the main thread's CPU time per step of a ResNet-50, beside that of a plain JAX loop.
 
-Run: python -m experiments.host_cost.run   (about three minutes)
+Run: python -m experiments.cost.host   (about three minutes)
 """
 
 import json
-import os
-import pathlib
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -18,9 +16,9 @@ from flax import nnx
 
 import jaxdec
 from experiments import study
+from experiments.cost import timing
 from jaxdec.models.resnet import ResNet
 
-FOLDER = pathlib.Path(__file__).parent
 DEVICES, WARM, STEPS, REPEATS = 4, 20, 50, 5
 BATCH = {"inputs": np.ones((8, 32, 32, 3), np.float32), "labels": np.zeros(8, np.int32)}
 OPTIMIZER = optax.adamw(1e-3)
@@ -101,7 +99,7 @@ def measure(loop: str) -> None:
 
 
 def tables() -> dict[str, str]:
-    times = {line["loop"]: line["milliseconds"] for line in study.read_lines(FOLDER)}
+    times = {line["loop"]: line["milliseconds"] for line in timing.read("host")}
     plain = np.median(times["plain"])
     rows = [
         [
@@ -115,13 +113,12 @@ def tables() -> dict[str, str]:
 
 
 def main() -> None:
-    os.environ.update(JAX_PLATFORMS="cpu", JAX_NUM_CPU_DEVICES=str(DEVICES))
+    devices = {"JAX_NUM_CPU_DEVICES": str(DEVICES)}
     lines = [
-        {"loop": loop, "milliseconds": study.in_new_process("experiments.host_cost.run", loop)}
-        for loop in LOOPS
+        {"loop": loop, "milliseconds": timing.measured("host", loop, **devices)} for loop in LOOPS
     ]
-    study.write_lines(FOLDER, lines)
-    study.report(FOLDER, tables())
+    timing.write("host", lines)
+    study.report(timing.FOLDER, tables())
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ import numpy as np
 import optax
 
 import jaxdec
-from experiments.small_runs import problem
+from experiments.cost import small_problem as problem
 
 VARIANTS = {
     "allreduce": {"algorithm": "allreduce"},

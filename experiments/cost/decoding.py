@@ -1,6 +1,6 @@
 """Measures how fast worker processes decode ImageNet, and how much memory prefetching holds.
 
-Run: python -m experiments.input.run   (about two minutes on two idle cores)
+Run: python -m experiments.cost.decoding   (about two minutes on two idle cores)
 """
 
 import io
@@ -14,6 +14,7 @@ from PIL import Image
 
 from configs import imagenet_decentlam
 from experiments import study
+from experiments.cost import timing
 from jaxdec import data
 from jaxdec.data import prefetch
 from jaxdec.data.dataset import StepsPlan
@@ -21,7 +22,6 @@ from jaxdec.data.vision import imagenet
 from jaxdec.data.vision.stored_images import SIZE, Crop, StoredImages
 from jaxdec.run.build import build
 
-FOLDER = pathlib.Path(__file__).parent
 IMAGES = 512  # They are also the batch.
 WARM_BATCHES = 3  # Later ones reuse their memory.
 TIMED_BATCHES = 5
@@ -89,7 +89,7 @@ def held(batch_size: int) -> dict[str, float]:
 
 
 def tables() -> dict[str, str]:
-    [line] = study.read_lines(FOLDER)
+    [line] = timing.read("decoding")
     one = line["speed"]["1"]["images_per_second"]
     speed = [
         [
@@ -106,18 +106,18 @@ def tables() -> dict[str, str]:
     ]
     header = ["`data.workers`", "images/s", "relative to one", "training process, CPU ms per image"]
     return {
-        "speed": study.markdown(header, speed),
-        "memory": study.markdown(["batch size", "one batch, GB", "held at most, GB"], memory),
+        "decoding": study.markdown(header, speed),
+        "prefetching": study.markdown(["batch size", "one batch, GB", "held at most, GB"], memory),
     }
 
 
 def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         kilobytes = write(pathlib.Path(folder))
-        speed = {x: study.in_new_process("experiments.input.run", x, folder) for x in WORKERS}
+        speed = {x: timing.measured("decoding", x, folder) for x in WORKERS}
     memory = {name: held(size) for name, size in imagenet_decentlam.BATCHES.items()}
-    study.write_lines(FOLDER, [{"kilobytes": kilobytes, "speed": speed, "memory": memory}])
-    study.report(FOLDER, tables())
+    timing.write("decoding", [{"kilobytes": kilobytes, "speed": speed, "memory": memory}])
+    study.report(timing.FOLDER, tables())
 
 
 if __name__ == "__main__":

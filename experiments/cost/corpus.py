@@ -1,7 +1,7 @@
 """Measures the speed and the memory of `jaxdec data prepare tokens`.
 
-Run: python -m experiments.tokenization.corpus speed    (two minutes on two idle cores)
-     python -m experiments.tokenization.corpus memory   (about 15 CPU minutes, and 2 GB of disk)
+Run: python -m experiments.cost.corpus speed    (two minutes on two idle cores)
+     python -m experiments.cost.corpus memory   (about 15 CPU minutes, and 2 GB of disk)
 """
 
 import functools
@@ -20,10 +20,10 @@ import pyarrow.parquet
 import tokenizers
 
 from experiments import study
+from experiments.cost import timing
 from jaxdec.data import huggingface
 from jaxdec.data.text import token_writer
 
-FOLDER = pathlib.Path(__file__).parent
 TOKENIZER = "openai-community/gpt2"
 # The file's name, and the mean characters of a document.
 SPEED = (("a.txt", 4000), ("a.jsonl", 4000), ("a.parquet", 4000), ("a.parquet", 200))
@@ -81,11 +81,11 @@ def speed() -> None:
         with tempfile.TemporaryDirectory() as folder:
             write(path := pathlib.Path(folder, name), documents(SPEED_MEGABYTES, length))
             # Like the command, each timing gets a new process. Repeating it in one is slower.
-            timed = functools.partial(study.in_new_process, __spec__.name)
+            timed = functools.partial(timing.measured, "corpus")
             times = [(timed("theirs", length), timed("ours", path)) for _ in range(REPEATS)]
         theirs, ours = (SPEED_MEGABYTES / min(each) for each in zip(*times, strict=True))
         lines.append({"file": name, "length": length, "encode_batch": theirs, "jaxdec": ours})
-    study.write_lines(FOLDER, lines, "speed.jsonl")
+    timing.write("corpus_speed", lines)
 
 
 def memory() -> None:
@@ -93,38 +93,35 @@ def memory() -> None:
     for megabytes in MEMORY_MEGABYTES:
         with tempfile.TemporaryDirectory() as folder:
             # A child inherits its parent's peak, so this process holds no text.
-            study.in_new_process(__spec__.name, "write", folder, megabytes)
-            peak = study.in_new_process(__spec__.name, "peak", folder)
+            timing.measured("corpus", "write", folder, megabytes)
+            peak = timing.measured("corpus", "peak", folder)
         lines.append({"text": megabytes, "peak": peak})
-    study.write_lines(FOLDER, lines, "memory.jsonl")
+    timing.write("corpus_memory", lines)
 
 
 def tables() -> dict[str, str]:
-    found = {}
-    if (FOLDER / "speed.jsonl").exists():
-        header = ["file", "bytes per document", "`encode_batch`, MB/s", "jaxdec, MB/s"]
-        rows = [
-            [
-                f"`{pathlib.Path(x['file']).suffix}`",
-                f"{x['length']:,}",
-                f"{x['encode_batch']:.1f}",
-                f"{x['jaxdec']:.1f} ({x['jaxdec'] / x['encode_batch']:.2f}×)",
-            ]
-            for x in study.read_lines(FOLDER, "speed.jsonl")
+    header = ["file", "bytes per document", "`encode_batch`, MB/s", "jaxdec, MB/s"]
+    speeds = [
+        [
+            f"`{pathlib.Path(x['file']).suffix}`",
+            f"{x['length']:,}",
+            f"{x['encode_batch']:.1f}",
+            f"{x['jaxdec']:.1f} ({x['jaxdec'] / x['encode_batch']:.2f}×)",
         ]
-        found["speed"] = study.markdown(header, rows)
-    if (FOLDER / "memory.jsonl").exists():
-        lines = study.read_lines(FOLDER, "memory.jsonl")
-        rows = [[f"{x['text']:,}", f"{x['peak']:,.0f}"] for x in lines]
-        found["memory"] = study.markdown(["text, MB", "peak resident memory, MB"], rows)
-    return found
+        for x in timing.read("corpus_speed")
+    ]
+    peaks = [[f"{x['text']:,}", f"{x['peak']:,.0f}"] for x in timing.read("corpus_memory")]
+    return {
+        "corpus_speed": study.markdown(header, speeds),
+        "corpus_memory": study.markdown(["text, MB", "peak resident memory, MB"], peaks),
+    }
 
 
 def main() -> None:
     match sys.argv[1:]:
         case ["speed" | "memory" as name]:
             (speed if name == "speed" else memory)()
-            study.report(FOLDER, tables())
+            study.report(timing.FOLDER, tables())
         case ["theirs", length]:
             print(encode_batch(list(documents(SPEED_MEGABYTES, int(length)))))
         case ["ours", path]:

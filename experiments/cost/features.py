@@ -1,6 +1,6 @@
 """Times each feature on a small and a large problem, beside a plain JAX loop.
 
-Run: python -m experiments.small_runs.features   (about five minutes; it needs the extra `async`)
+Run: python -m experiments.cost.features   (about five minutes; it needs the extra `async`)
 """
 
 import functools
@@ -8,7 +8,6 @@ import itertools
 import json
 import os
 import pathlib
-import subprocess
 import sys
 import tempfile
 import time
@@ -23,11 +22,9 @@ from jax.flatten_util import ravel_pytree
 
 import jaxdec
 from experiments import study
-from experiments.small_runs import residual_mlp
-from experiments.small_runs.residual_mlp import RATE, ROWS, SIZES, Size, loss
+from experiments.cost import residual_mlp, timing
+from experiments.cost.residual_mlp import RATE, ROWS, SIZES, Size, loss
 
-FOLDER = pathlib.Path(__file__).parent
-RESULTS = "features.jsonl"
 LAPS, LONG = 4, 80  # The laps of a run, and the further ones of a long `jaxdec train`.
 OPTIMIZER = optax.adam(RATE)
 Mark = Callable[[int], None]  # It is called with the step whenever a lap has ended.
@@ -217,13 +214,9 @@ def measure(train: Callable[[Size, Mark], None], size: Size) -> dict[str, float]
     Under MPI, only rank 0 has a result.
     """
     jax.clear_caches()
-    began, marks = time.process_time(), {}
-    train(size, lambda step: marks.update({step: time.process_time()}))
-    if os.environ.get("OMPI_COMM_WORLD_RANK", "0") != "0":
-        return None
-    steps, seconds = np.array(list(marks.items())).T
-    step = float(np.min(np.diff(seconds) / np.diff(steps)))
-    return {"start": seconds[-1] - began - steps[-1] * step, "step": step}
+    began, laps = time.process_time(), timing.Laps()
+    train(size, laps)
+    return laps.result(began) if os.environ.get("OMPI_COMM_WORLD_RANK", "0") == "0" else None
 
 
 def measure_place(place: str, name: str) -> None:
@@ -240,19 +233,14 @@ def measure_place(place: str, name: str) -> None:
             print(json.dumps({"row": row, "size": name} | seconds), flush=True)
 
 
-def output_of(*command: object, devices: int = 1) -> str:
-    """Runs a command on CPU devices, without a cache of compiled programs."""
-    variables = {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(devices)}
-    variables |= {"JAX_ENABLE_COMPILATION_CACHE": "false", "OMPI_MCA_btl": "self,sm"}
-    return subprocess.check_output(list(map(str, command)), env=os.environ | variables, text=True)
-
-
 def of_place(place: str, name: str) -> list[dict[str, Any]]:
     """Measures the rows of a place in processes of their own."""
     mpirun = [pathlib.Path(sys.executable).with_name("mpirun"), "--allow-run-as-root"]
     launcher = [*mpirun, "--oversubscribe", "-n", 2] if place == "MPI" else []
-    command = [*launcher, sys.executable, "-m", "experiments.small_runs.features", place, name]
-    printed = output_of(*command, devices=SIZES[name].nodes if place == "mesh" else 1)
+    devices = SIZES[name].nodes if place == "mesh" else 1
+    variables = timing.UNCACHED | {"JAX_NUM_CPU_DEVICES": str(devices), "OMPI_MCA_btl": "self,sm"}
+    command, python = ("-m", "experiments.cost.features", place, name), [*launcher, sys.executable]
+    printed = timing.run(*command, python=python, **variables).output
     return [json.loads(line) for line in printed.splitlines()]
 
 
@@ -260,13 +248,10 @@ def of_command(name: str) -> dict[str, Any]:
     """Measures `jaxdec train`, which takes no callbacks, by a short and a long run."""
 
     def seconds(steps: int) -> float:
-        before = os.times()
         with tempfile.TemporaryDirectory() as folder:
             flags = [f"--config={residual_mlp.__file__}:{name}", f"--config.steps={steps}"]
-            output_of(sys.executable, "-m", "jaxdec", "train", *flags, f"--workdir={folder}")
-        after = os.times()
-        user = after.children_user - before.children_user
-        return user + after.children_system - before.children_system
+            command = "-m", "jaxdec", "train", *flags, f"--workdir={folder}"
+            return timing.run(*command, **timing.UNCACHED).cpu_seconds
 
     lap = SIZES[name].lap
     short, long = seconds(LAPS * lap), seconds((LAPS + LONG) * lap)
@@ -276,7 +261,7 @@ def of_command(name: str) -> dict[str, Any]:
 
 def tables() -> dict[str, str]:
     """Returns the README's table."""
-    lines = {(x["row"], x["size"]): x for x in study.read_lines(FOLDER, RESULTS)}
+    lines = {(x["row"], x["size"]): x for x in timing.read("features")}
     baselines = {row: next(iter(rows)) for rows in PLACES.values() for row in rows}
 
     def cells(row: str, size: str) -> list[str]:
@@ -296,8 +281,8 @@ def main() -> None:
     for name in SIZES:
         lines += [*of_place("one device", name), of_command(name)]
         lines += of_place("mesh", name) + of_place("MPI", name)
-    study.write_lines(FOLDER, lines, RESULTS)
-    study.report(FOLDER, tables())
+    timing.write("features", lines)
+    study.report(timing.FOLDER, tables())
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Measures the CPU time of ImageNet's images: beside plain Pillow, and for each of 128 workers.
 
-Run: python -m experiments.input.cost   (about five minutes on one idle core)
+Run: python -m experiments.cost.decoding_cpu   (about five minutes on one idle core)
 """
 
 import io
@@ -17,13 +17,13 @@ from PIL import Image
 
 from configs import imagenet_decentlam
 from experiments import study
-from experiments.input.run import FOLDER, photographs, write
+from experiments.cost import timing
+from experiments.cost.decoding import photographs, write
 from jaxdec import data
 from jaxdec.data.dataset import StepsPlan
 from jaxdec.data.vision import imagenet, images, record_writer, records
 from jaxdec.data.vision.stored_images import SIZE, StoredImages
 
-RESULTS = "cost.jsonl"
 IMAGES = 1024
 NODES = 8
 BATCH = imagenet_decentlam.BATCHES["16k"]
@@ -115,7 +115,7 @@ def decibels(folder: pathlib.Path, crop: int, seed: int) -> float:
 
 
 def tables() -> dict[str, str]:
-    lines = study.read_lines(FOLDER, RESULTS)
+    lines = timing.read("decoding_cpu")
     seconds = {f"seed {line['seed']}": np.array(line["shares"]) for line in lines}
     seconds["each worker's median"] = np.median(list(seconds.values()), axis=0)
     balance = [
@@ -135,7 +135,7 @@ def tables() -> dict[str, str]:
     ]
     header = ["images", "crop", "reader", "images per CPU second", "ratio", "cores for an A100"]
     return {
-        "cost": study.markdown(header, cost),
+        "decoding_cpu": study.markdown(header, cost),
         "psnr": study.markdown(["images", *(f"dB at {crop} pixels" for crop in CROPS)], psnr),
         "shares": study.markdown(["batch", "first share, CPU s", "slowest", "ratio"], balance),
     }
@@ -159,8 +159,8 @@ def main() -> None:
                 }
             seconds = shares(training_images(sharded), seed)
             lines.append(line | {"shares": np.round(seconds, 4).tolist()})
-    study.write_lines(FOLDER, lines, RESULTS)
-    study.report(FOLDER, tables())
+    timing.write("decoding_cpu", lines)
+    study.report(timing.FOLDER, tables())
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The measured processes of the memory study: stages.py {train,read,job} FOLDER NODES WIDTH."""
+"""The measured processes of `memory`. Arguments: {train,read,job} FOLDER NODES WIDTH."""
 
 import contextlib
 import ctypes

@@ -1,15 +1,13 @@
-"""Memory and time per process around training: python -m experiments.memory.run [NODES ...]."""
+"""Memory and time per process around training: python -m experiments.cost.memory [NODES ...]."""
 
-import os
 import pathlib
-import subprocess
 import sys
 import tempfile
 from typing import Any
 
 from experiments import study
+from experiments.cost import timing
 
-FOLDER = pathlib.Path(__file__).parent
 NODES, MAX_PROCESSES, WIDTH = (2, 4, 8, 20), 8, 1000
 # Makes glibc return freed arrays at once, so that resident memory is the memory in use.
 ALLOCATOR = {"MALLOC_MMAP_THRESHOLD_": str(2**17)}
@@ -21,19 +19,14 @@ def measure(nodes: int, width: int = WIDTH) -> list[dict[str, Any]]:
     groups = {"train": [], "read": []} | ({"job": launch} if nodes <= MAX_PROCESSES else {})
     with tempfile.TemporaryDirectory() as root:
         for name, launcher in groups.items():
-            program = [str(FOLDER / "stages.py"), name, root, str(nodes), str(width)]
-            subprocess.run(
-                [sys.executable, *launcher, *program],
-                env=os.environ | ALLOCATOR,
-                check=True,
-                timeout=1800,
-            )
+            program = [str(timing.FOLDER / "memory_stages.py"), name, root, str(nodes), str(width)]
+            timing.run(*launcher, *program, **ALLOCATOR)
         return study.read_lines(pathlib.Path(root, str(width)))
 
 
 def tables() -> dict[str, str]:
     """Returns the README's tables."""
-    lines = study.read_lines(FOLDER)
+    lines = timing.read("memory")
 
     def table(field: str) -> str:
         def cell(stage: str, nodes: int) -> str:
@@ -51,12 +44,10 @@ def main() -> None:
     """Measures the given node counts again, and updates the results and the README."""
     for nodes in map(int, sys.argv[1:] or NODES):
         new = measure(nodes)
-        old = study.read_lines(FOLDER) if (FOLDER / "results.jsonl").exists() else []
+        old = timing.read("memory")
         replaced = {(line["stage"], nodes) for line in new}
-        study.write_lines(
-            FOLDER, [x for x in old if (x["stage"], x["nodes"]) not in replaced] + new
-        )
-    study.report(FOLDER, tables())
+        timing.write("memory", [x for x in old if (x["stage"], x["nodes"]) not in replaced] + new)
+    study.report(timing.FOLDER, tables())
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ import optax
 import scipy.sparse
 
 import jaxdec
-from experiments.many_nodes import workload
+from experiments.cost import many_nodes_problem as workload
 
 
 def random_ring(nodes: int, step: int) -> scipy.sparse.coo_array:

@@ -1,36 +1,27 @@
 """Times small runs of jaxdec beside the same runs in plain JAX. It needs idle cores."""
 
-import os
-import pathlib
-import subprocess
-import sys
 import tempfile
-import time
 from typing import Any
 
 import numpy as np
 
 from experiments import study
-from experiments.small_runs.problem import WORKLOADS
+from experiments.cost import timing
+from experiments.cost.small_problem import WORKLOADS
 
-FOLDER = pathlib.Path(__file__).parent
-SIDES = ("plain", "with_jaxdec")
+SIDES = {"plain": "small_plain", "with_jaxdec": "small_jaxdec"}
 REPEATS = 3
 
 
 def measure(side: str, workload: str, home: str) -> dict[str, Any]:
     """Times a whole process, whose home folder is `home`."""
-    command = [sys.executable, "-m", f"experiments.small_runs.{side}", workload]
-    environment = {name: x for name, x in os.environ.items() if "COMPILATION_CACHE" not in name}
-    began = time.perf_counter()
-    printed = subprocess.check_output(command, env=environment | {"HOME": home})
-    seconds = time.perf_counter() - began
+    printed, seconds, _ = timing.run("-m", f"experiments.cost.{SIDES[side]}", workload, HOME=home)
     return {"side": side, "workload": workload, "seconds": seconds, "accuracy": float(printed)}
 
 
 def tables() -> dict[str, str]:
     """Returns the README's table."""
-    lines = study.read_lines(FOLDER)
+    lines = timing.read("small_runs")
     rows = []
     for workload in WORKLOADS:
         found = [[x for x in lines if (x["side"], x["workload"]) == (y, workload)] for y in SIDES]
@@ -46,7 +37,7 @@ def tables() -> dict[str, str]:
             ]
         )
     header = ["workload", "plain JAX, s", "jaxdec, s", "ratio (range)", "test accuracies"]
-    return {"seconds": study.markdown(header, rows)}
+    return {"small_runs": study.markdown(header, rows)}
 
 
 def main() -> None:
@@ -55,8 +46,8 @@ def main() -> None:
     for _ in range(REPEATS):
         with tempfile.TemporaryDirectory() as home:
             lines += [measure(side, workload, home) for workload in WORKLOADS for side in SIDES]
-    study.write_lines(FOLDER, lines)
-    study.report(FOLDER, tables())
+    timing.write("small_runs", lines)
+    study.report(timing.FOLDER, tables())
 
 
 if __name__ == "__main__":
