@@ -18,7 +18,7 @@ from jaxdec.studies import outcome, rates, rows
 from jaxdec.studies.comparison import Comparison
 from jaxdec.studies.outcome import RATE, SPLIT
 from jaxdec.studies.tables import Table
-from jaxdec.studies.tuning import Row
+from jaxdec.studies.tuning import MethodResult
 from jaxdec.tools import sweep
 
 
@@ -33,7 +33,7 @@ class Cell(NamedTuple):
         return self.overrides | {"algorithm.learning_rate": rate, "seed": seed}
 
 
-def bits(row: Row) -> np.ndarray:
+def bits(row: MethodResult) -> np.ndarray:
     """Returns the test loss in bits for each seed."""
     return row.values("eval/loss") / np.log(2)
 
@@ -58,7 +58,7 @@ class Study:
     cells: Mapping[str, Cell]
     seeds: Sequence[int] = (0, 1, 2, 3)
 
-    def run(self, most: int = 8, jobs: int = 1) -> dict[str, Row]:
+    def run(self, most: int = 8, jobs: int = 1) -> dict[str, MethodResult]:
         """Trains the missing runs, vmapping up to `most` in each of `jobs` processes."""
         keep_compiled()
         while runs := [run for name in self._unsettled() for run in self._to_try(name)]:
@@ -75,13 +75,13 @@ class Study:
             rows.write(self.folder, recorded.values())
             shutil.rmtree(self.folder / "unfinished")
 
-    def run_by(self, do: Callable[[list[dict[str, Any]]], None]) -> dict[str, Row]:
+    def run_by(self, do: Callable[[list[dict[str, Any]]], None]) -> dict[str, MethodResult]:
         """Runs the reported seeds with `do`, which takes overrides and trains the missing runs."""
         chosen = self._chosen()
         do([self.cells[x].at(chosen[x][0], seed) for x in self.cells for seed in self.seeds[1:]])
         return self.outcomes()
 
-    def outcomes(self) -> dict[str, Row]:
+    def outcomes(self) -> dict[str, MethodResult]:
         """Returns the row of every cell, from the stored runs."""
         results, chosen = Results(self.folder), self._chosen()
         runs = {
@@ -113,10 +113,10 @@ class Study:
         cell = self.cells[name]
         return {rate: cell.at(rate, self.seeds[0]) | {SPLIT: 0.1} for rate in sorted(cell.rates)}
 
-    def _tuned(self, name: str) -> Row:
+    def _tuned(self, name: str) -> MethodResult:
         results = Results(self.folder)
         runs = [results.outcome(x) for x in self._trials(name).values() if x in results]
-        return Comparison({name: runs}).rows[name] if runs else Row([])
+        return Comparison({name: runs}).rows[name] if runs else MethodResult([])
 
     def _to_try(self, name: str) -> list[dict[str, Any]]:
         trials, row = self._trials(name), self._tuned(name)

@@ -31,8 +31,8 @@ from jaxdec.xla import (
     replicated,
     streams,
 )
-from jaxdec.xla.dispatch import Lifted, bind_keywords
-from jaxdec.xla.per_node import Simulated
+from jaxdec.xla.dispatch import PhasedJit, bind_keywords
+from jaxdec.xla.per_node import SimulatedFunction
 
 __all__ = ["make_mesh", "mean", "on_mesh", "shard", "simulate", "stack", "xla_options"]
 
@@ -48,7 +48,7 @@ def simulate(
     vmapped: bool | None = None,
     compiler_options: dict[str, Any] | None = None,
     disable_passes: str | Collection[str] = (),
-) -> Simulated:
+) -> SimulatedFunction:
     """Compiles a per-node function to run all nodes on one device.
 
     The only named axis is "node", which covers all nodes. To simulate a hierarchical topology (one
@@ -81,7 +81,9 @@ def simulate(
     """
     cudnn.register_rules()
     disabled = passes.parse(disable_passes)
-    return Simulated(f, in_axes, out_axes, donate_argnums, vmapped, compiler_options, disabled)
+    return SimulatedFunction(
+        f, in_axes, out_axes, donate_argnums, vmapped, compiler_options, disabled
+    )
 
 
 def on_mesh(
@@ -94,7 +96,7 @@ def on_mesh(
     out_shardings: PyTree = None,
     compiler_options: dict[str, Any] | None = None,
     disable_passes: str | Collection[str] = (),
-) -> Lifted:
+) -> PhasedJit:
     """Compiles a per-node function to run each node on its own device or group of devices.
 
     The function runs under `jax.shard_map`, with "node" and "local" as manual axes. Other mesh axes
@@ -140,7 +142,7 @@ def on_mesh(
     for field, axes in (("in_axes", in_axes), ("out_axes", out_axes)):
         if any(axis < 0 for axis in jax.tree.leaves(axes)):
             raise ValueError(f"{field}={axes} has a negative axis; on a mesh, count axes from 0")
-    f, out_axes = in_place.reporting(f, in_axes, donate_argnums), (out_axes, in_axes)
+    f, out_axes = in_place.with_reported_changes(f, in_axes, donate_argnums), (out_axes, in_axes)
     platform = mesh.devices.flat[0].platform
     disabled = passes.parse(disable_passes)
 
@@ -172,11 +174,11 @@ def on_mesh(
                 "out_shardings covers only results, but the function updates NNX objects in "
                 "place; return those objects, or leave out out_shardings"
             )
-        return in_place.joined(result, changed)
+        return in_place.join_changes(result, changed)
 
     lifted = streams.choose(platform, _node_count(mesh), mesh.size, disabled).apply(lifted)
     options = compiler.SCHEDULER.get(platform, {}) | (compiler_options or {})
-    return Lifted(lifted, donate_argnums, out_shardings, options, disabled)
+    return PhasedJit(lifted, donate_argnums, out_shardings, options, disabled)
 
 
 def on_shared_devices(
@@ -190,7 +192,7 @@ def on_shared_devices(
     compiler_options: dict[str, Any] | None = None,
     disable_passes: str | Collection[str] = (),
     vmapped: bool | None = None,
-) -> Lifted:
+) -> PhasedJit:
     """Like `on_mesh`, but each device along the mesh axis "node" holds several consecutive nodes.
 
     As with `simulate`, the axis name "node" covers all nodes, and `vmapped=False` makes the nodes
@@ -199,7 +201,7 @@ def on_shared_devices(
     disabled = passes.parse(disable_passes)
     at_once = vmapped is not False or "node_by_node" in disabled
     cudnn.register_rules()
-    f, out_axes = in_place.reporting(f, in_axes, donate_argnums), (out_axes, in_axes)
+    f, out_axes = in_place.with_reported_changes(f, in_axes, donate_argnums), (out_axes, in_axes)
 
     def divided(axis: int, x: jax.Array) -> jax.Array:
         return jax.lax.with_sharding_constraint(x, NamedSharding(mesh, _axis_spec(axis, ("node",))))
@@ -208,9 +210,9 @@ def on_shared_devices(
         per_node = bind_keywords(f, static, "node")
         with shared_devices.current_mesh(mesh):
             results = per_device.call(per_node, args, in_axes, out_axes, mesh, vmapped=at_once)
-        return in_place.joined(*_map_prefix(divided, out_axes, results))
+        return in_place.join_changes(*_map_prefix(divided, out_axes, results))
 
-    return Lifted(lifted, donate_argnums, out_shardings, compiler_options, disabled)
+    return PhasedJit(lifted, donate_argnums, out_shardings, compiler_options, disabled)
 
 
 def xla_options(mesh: Mesh, *, waits_for_gradient: bool = False) -> dict[str, Any]:

@@ -111,7 +111,7 @@ class Nodes:
         cudnn.register_rules()
         self.mesh = mesh
         self.n = topology.n
-        self.gossip = stacked.Stacked(
+        self.gossip = stacked.NodesGossip(
             topology, wire_dtype=wire_dtype, mesh=mesh, allow_unstable=allow_unstable
         )
 
@@ -231,7 +231,9 @@ class Step:
         self.buffers: Buffers | None = None
         self.sent: list[jax.ShapeDtypeStruct] = []
         self.kind: stacked.Kind = "plain"
-        self._train_step = in_place.reporting(train_step, None, ())  # It refuses lost changes.
+        self._train_step = in_place.with_reported_changes(
+            train_step, None, ()
+        )  # It refuses lost changes.
         self._params = params
         self._disabled = disabled
         self._mixer = None if params is None else StackedMixer(nodes.gossip, gossip_momentum)
@@ -243,7 +245,7 @@ class Step:
         self._check_arguments = functools.partial(step_arguments.check, batch_axes, train_step)
         self._programs: dict[Any, Any] = {}
         self._checked: set[Any] = set()
-        self._watch = drift.Watch(nodes.mesh)
+        self._watch = drift.DriftCheck(nodes.mesh)
         mesh, exchanges = nodes.mesh, most_exchanges(nodes.gossip.topology)
         chosen = streams.choose(
             mesh.devices.flat[0].platform, nodes.n, mesh.size, disabled, exchanges
@@ -329,7 +331,7 @@ class Step:
         if program is None:
             of_buffers = buffers and self._buffer_shardings(state)
             shardings = [_sharding(x, nodes.mesh, "node") for x in leaves]
-            program = self._programs[variant] = donation.Jit(
+            program = self._programs[variant] = donation.CheckedJit(
                 functools.partial(self._traced, round_, [x.spec for x in shardings]),
                 donate_argnums=(0, 1),
                 out_shardings=(jax.tree.unflatten(structure, shardings), of_buffers, None),
@@ -395,7 +397,9 @@ class Step:
         _check_stacked("state", state, self.nodes.n)
         old, structure = jax.tree.flatten(state)
         key = None if seed is None else jax.random.key(seed)
-        round_ = stacked.Round(phase, key, [(x.shape, s) for x, s in zip(old, specs, strict=True)])
+        round_ = stacked.RoundContext(
+            phase, key, [(x.shape, s) for x, s in zip(old, specs, strict=True)]
+        )
         args, axes = self._distribute(args)
         each_node = node_vmap.vmap(self._checked_node, (0, axes), self.nodes.mesh)
         if self._interleaves(state):
@@ -408,7 +412,7 @@ class Step:
             places = self._places(state)
             sent = [on_device(old[i]) for i in places]
             updated = [on_device(new[i]) for i in places]
-            round_ = stacked.Round(phase, key, [round_.layout[i] for i in places])
+            round_ = stacked.RoundContext(phase, key, [round_.layout[i] for i in places])
             assert self._mixer is not None
             with stacked.current_round(round_):
                 deltas, moved = self._mixer.mix(sent, buffers or {}, phase, key, after=updated)

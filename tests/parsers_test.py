@@ -176,7 +176,7 @@ def test_instructions(name, opcode, result, operands, value, is_root):
     whole = types[0] if len(types) == 1 else f"({', /*index=1*/'.join(types)})"
     reads = ", ".join(f"%{operand}" for operand in operands)
     line = f"  {'ROOT ' * is_root}%{name} = {whole} {opcode}({reads}), key={value}, calls=%{name}"
-    module = hlo.Module(f"HloModule m, is_scheduled=true\nENTRY %e () -> f32[] {{\n{line}\n}}\n")
+    module = hlo.HloModule(f"HloModule m, is_scheduled=true\nENTRY %e () -> f32[] {{\n{line}\n}}\n")
     (found,) = module.computations["e"].values()
     assert (found.name, found.opcode, found.called) == (name, opcode, (name,))
     assert [(each.dtype, list(each.dims)) for each in found.result] == result
@@ -189,7 +189,7 @@ def test_instructions(name, opcode, result, operands, value, is_root):
 @given(st.sampled_from([GPU, TPU, TPU_LOOP]), damage)
 def test_damaged_modules(written, changes):
     def ask():
-        module = hlo.Module(damaged(written, changes))
+        module = hlo.HloModule(damaged(written, changes))
         for name, each in itertools.islice(module.scheduled(), 100):
             module.flops(name, each)
             module.bytes_read(name, each)

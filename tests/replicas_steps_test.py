@@ -31,7 +31,7 @@ def stacked_rows():
 
 
 def crosses_nodes(lowered):
-    module = hlo.Module(lowered.compile().as_text())
+    module = hlo.HloModule(lowered.compile().as_text())
     groups = [g for _, x in module.scheduled() if module.collective(x) for g in hlo.groups_of(x, 8)]
     return any(min(group) // 2 != max(group) // 2 for group in groups)
 

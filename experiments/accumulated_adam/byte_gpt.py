@@ -9,7 +9,7 @@ from ml_collections import ConfigDict
 from configs import default
 from experiments.stdlib_gpt import run as stdlib_gpt
 from experiments.study import Cell, Study, bits, difference, markdown, mean_and_error
-from jaxdec.studies.tuning import Row
+from jaxdec.studies.tuning import MethodResult
 
 
 def by_rule(nodes: int) -> float:
@@ -77,7 +77,7 @@ CELLS |= {
 study = Study(pathlib.Path(__file__).parent / "gpt", get_config, CELLS)
 
 
-def cell(outcome: Row) -> str:
+def cell(outcome: MethodResult) -> str:
     """Formats a table entry. † marks a best learning rate at the edge of the grid."""
     return mean_and_error(bits(outcome), 3) + "†" * len(outcome.edges)
 

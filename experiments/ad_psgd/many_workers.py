@@ -17,7 +17,7 @@ from experiments.study import Cell, Study, difference, markdown, mean_and_error,
 from jaxdec.errors import TrainingDivergedError
 from jaxdec.loop.run_context import keep_compiled
 from jaxdec.studies.outcome import RATE
-from jaxdec.studies.tuning import Row
+from jaxdec.studies.tuning import MethodResult
 
 GPUS, PER_HOST, EPOCHS, BYTES = 128, 4, 10, 102.2e6
 PAPER = run.METHODS["AD-PSGD"] | {"topology.name": "odd_hops"}
@@ -77,11 +77,11 @@ def train(config: ConfigDict) -> dict[str, Any]:
     return {name: line[name] for name in kept if name in line}
 
 
-def _averages(outcome: Row) -> np.ndarray:
+def _averages(outcome: MethodResult) -> np.ndarray:
     return 2 * outcome.values("exchanges") / outcome.values("nodes") / outcome.values("steps")
 
 
-def _seconds_to(target: float, outcome: Row) -> str:
+def _seconds_to(target: float, outcome: MethodResult) -> str:
     curves = (line["curve"] for line in [each.summary for each in outcome.runs])
     reached = [next((s for s, accuracy in each if accuracy >= target), None) for each in curves]
     if None in reached:
@@ -89,7 +89,7 @@ def _seconds_to(target: float, outcome: Row) -> str:
     return mean_and_error(np.array(reached), 1)
 
 
-def _learned(outcomes: dict[str, Row], method: str, ms: int) -> list[str]:
+def _learned(outcomes: dict[str, MethodResult], method: str, ms: int) -> list[str]:
     """Returns the averages per step, the rate, the accuracy, and its difference from all-reduce."""
     outcome = outcomes[f"{method}, {ms} ms"]
     accuracy = 100 * outcome.values("eval/accuracy")

@@ -31,7 +31,7 @@ from experiments.study import (
 from jaxdec.engines.simulator.timing import timed
 from jaxdec.loop.run_context import keep_compiled
 from jaxdec.studies.outcome import RATE
-from jaxdec.studies.tuning import Row
+from jaxdec.studies.tuning import MethodResult
 from jaxdec.trainer.trainer import simulate
 
 HERE = pathlib.Path(__file__).parent
@@ -264,7 +264,7 @@ def _seconds_to_target(line: dict[str, Any]) -> float:
     return next((s for s, accuracy in line["curve"] if accuracy >= TARGET), float("inf"))
 
 
-def _trained(outcomes: dict[str, Row], method: str, condition: str) -> list[str]:
+def _trained(outcomes: dict[str, MethodResult], method: str, condition: str) -> list[str]:
     outcome = outcomes[f"{condition}: {method}"]
     accuracy = 100 * outcome.values("eval/accuracy")
     theirs = 100 * outcomes[f"{condition}: all-reduce"].values("eval/accuracy")

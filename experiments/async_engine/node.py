@@ -24,7 +24,7 @@ from jaxdec.distributed import world
 from jaxdec.engines.asynchronous import runner, thread_endpoint
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.mpi_endpoint import Counts, MpiEndpoint
-from jaxdec.engines.asynchronous.replica import KINDS, Event, Model, Replica
+from jaxdec.engines.asynchronous.replica import KINDS, Event, NodeModel, Replica
 from jaxdec.engines.asynchronous.shardings import worker_shardings
 from jaxdec.engines.asynchronous.worker import (
     Counter,
@@ -35,7 +35,7 @@ from jaxdec.engines.asynchronous.worker import (
     Worker,
 )
 from jaxdec.engines.host import steps
-from jaxdec.engines.host.exchange import Exchange
+from jaxdec.engines.host.exchange import BackgroundExchange
 from jaxdec.run.build import build
 from jaxdec.topology import pairs as graph
 
@@ -134,7 +134,7 @@ class Part:
         (place, *_) = worker_shardings(jax.devices())
         params = {"w": jax.device_put(np.repeat(row(number, -1), args.rows, axis=0), place)}
         update = kicked if args.kicks else idled
-        self.replica = Watched(Model(params, (), ()), update)
+        self.replica = Watched(NodeModel(params, (), ()), update)
         self.replica.compile({"w": row(number, 0)})
         jax.block_until_ready((bits(params["w"]), is_torn(params["w"])))
         self._taken: list[GradientRecord] = []
@@ -157,7 +157,9 @@ class Part:
             warn=print,
         )
 
-    def _gradient(self, model: Model, batch: None, number: int) -> tuple[PyTree, PyTree, PyTree]:
+    def _gradient(
+        self, model: NodeModel, batch: None, number: int
+    ) -> tuple[PyTree, PyTree, PyTree]:
         """Emulates an accelerator by sleeping for the duration of a gradient."""
         del batch
         args, seconds = self._args, self._args.seconds
@@ -245,7 +247,7 @@ def in_lock_step(args: argparse.Namespace, found: world.World) -> list[Report]:
     factor = args.factor if found.rank == args.slow else 1.0
     grads = jax.tree.map(jnp.zeros_like, params)
     ends: list[float] = []
-    with Exchange(found, rounds, stepper.like, config.steps) as exchange:
+    with BackgroundExchange(found, rounds, stepper.like, config.steps) as exchange:
         stepper.begin(exchange, 0)
         for step in itertools.count():
             time.sleep(args.seconds * factor * (step >= WARM))

@@ -9,7 +9,7 @@ import numpy as np
 
 from experiments import logistic
 from jaxdec import topology as topologies
-from jaxdec.engines.asynchronous.replica import Model, Replica
+from jaxdec.engines.asynchronous.replica import NodeModel, Replica
 from jaxdec.engines.simulator.ad_psgd import AdPsgd, Cluster
 from jaxdec.engines.simulator.clock import GradientTimes, NicQueues
 from jaxdec.runtime_model.compute import Compute
@@ -54,12 +54,12 @@ def mean_squared_gradient(setting: Setting, total: int, seed: int) -> float:
     rate = SCALE * n / total**0.5
     taken = itertools.count()
 
-    def gradient(worker: int, model: Model, number: int) -> tuple[Any, jax.Array, Any]:
+    def gradient(worker: int, model: NodeModel, number: int) -> tuple[Any, jax.Array, Any]:
         row = rows[next(taken)]
         x = features[worker, row : row + 1], labels[worker, row : row + 1]
         return (), full(model.params, *x), ()
 
-    start = Model(jax.numpy.zeros(features.shape[-1]), (), ())
+    start = NodeModel(jax.numpy.zeros(features.shape[-1]), (), ())
     replicas = [Replica(start, lambda g, state, x, _: stepped(g, state, x, rate)) for _ in range(n)]
     times = GradientTimes(n, Compute(1.0, 0.1), slow_factor=setting.slow_factor, seed=seed)
     asks = graph.pairs(topologies.complete_bipartite(n)).asks if n > 1 else {}

@@ -105,7 +105,7 @@ def run_rank(root: pathlib.Path) -> None:
 
     def save_and_wait(reporter: Reporter, *args: Any) -> None:
         save(reporter, *args)
-        reporter.session.checkpoints.wait()  # Keeps the background write out of the next stage.
+        reporter.context.checkpoints.wait()  # Keeps the background write out of the next stage.
 
     fit("host", stages.WARM_UP_WIDTH)
     for run in RUNS:

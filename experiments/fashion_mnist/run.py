@@ -15,7 +15,7 @@ from ml_collections import ConfigDict
 from configs import default, fashion_mnist
 from experiments.study import Cell, Study, markdown, mean_and_error, plot_means, report
 from jaxdec.studies.outcome import RATE
-from jaxdec.studies.tuning import Row
+from jaxdec.studies.tuning import MethodResult
 
 HERE = pathlib.Path(__file__).parent
 
@@ -80,7 +80,7 @@ unequal = Study(
 STUDIES = (cnn, unequal)
 
 
-def _score(outcome: Row) -> str:
+def _score(outcome: MethodResult) -> str:
     return mean_and_error(100 * outcome.values("eval/accuracy")) + "†" * len(outcome.edges)
 
 

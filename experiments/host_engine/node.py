@@ -12,7 +12,7 @@ from ml_collections import ConfigDict
 
 from configs import default
 from jaxdec.distributed import world
-from jaxdec.planning.runtime.host import Engine
+from jaxdec.planning.runtime.host import HostStepTimer
 from jaxdec.run.build import build
 
 WARM = 4  # steps that compile
@@ -47,7 +47,9 @@ def main() -> None:
         assert found is not None
         config = config_of(args, found.size)
         run = build(config)
-        steps = Engine(found, run.program, run.data).time_steps(WARM, lambda step: args.sleep)
+        steps = HostStepTimer(found, run.program, run.data).time_steps(
+            WARM, lambda step: args.sleep
+        )
         if found.rank == 0:
             size = sum(x.nbytes for x in jax.tree.leaves(run.program.model.params))
             print(json.dumps({"seconds": sum(steps).tolist(), "model_bytes": size}), flush=True)

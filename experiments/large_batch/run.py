@@ -23,7 +23,7 @@ from experiments.study import (
     report,
 )
 from jaxdec.studies.outcome import RATE
-from jaxdec.studies.tuning import Row
+from jaxdec.studies.tuning import MethodResult
 
 HERE = pathlib.Path(__file__).parent
 IMAGES, EPOCHS = 60_000, 8
@@ -100,7 +100,7 @@ with_drops = Study(
 STUDIES = (with_drops, study)
 
 
-def _score(outcome: Row) -> str:
+def _score(outcome: MethodResult) -> str:
     return mean_and_error(100 * outcome.values("eval/accuracy")) + "†" * len(outcome.edges)
 
 

@@ -43,7 +43,7 @@ from jaxdec.planning.audit import (
 )
 from jaxdec.planning.audit.schedule import predict
 from jaxdec.planning.runtime import options
-from jaxdec.planning.runtime.profile import Model, Profile
+from jaxdec.planning.runtime.profile import ModelProfile, Profile
 from jaxdec.run.run import Run
 from jaxdec.runtime_model.compute import Compute
 from jaxdec.runtime_model.network import Link
@@ -227,7 +227,7 @@ def measure(model: str, method: str) -> dict[str, Any]:
 
 def planned_bytes(config: ConfigDict, run: Run, target: targets.Target) -> float:
     """Returns the bytes per host and step that `jaxdec plan` predicts."""
-    model = Model(run.program.model_name, run.program.model.bytes)
+    model = ModelProfile(run.program.model_name, run.program.model.bytes)
     links = {"between": Link(target.chip.leaving_rate), "inside": Link(target.chip.link_rate)}
     profile = Profile("", "spmd", model, Compute(1.0), devices=target.hosts.count(0), **links)
     load = options.load_of(config, profile)

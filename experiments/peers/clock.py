@@ -21,7 +21,7 @@ from experiments.slow_links.setting import PAYLOAD, STEPS, message_bytes
 from experiments.study import markdown, read_lines
 from experiments.worth.run import single_time
 from jaxdec.data import prepared
-from jaxdec.engines.peers.replica import Replica
+from jaxdec.engines.peers.replica import BaseLearner
 from jaxdec.trainer.trainer import train_and_evaluate
 from tests.support.cluster import HOME
 from tests.support.internet import Internet
@@ -38,7 +38,7 @@ def config_of(seed: int, steps: int) -> ConfigDict:
 
 def take_part(seed: int, steps: int) -> None:
     """Trains as one peer, and writes the times of its steps and of its final model."""
-    train, load_model, starts, ends = Replica.train, Replica.load_model, [], []
+    train, load_model, starts, ends = BaseLearner.train, BaseLearner.load_model, [], []
 
     def paced(*arguments: Any) -> None:
         starts.append(time.monotonic())
@@ -49,7 +49,7 @@ def take_part(seed: int, steps: int) -> None:
         load_model(*arguments)
         ends.append(time.monotonic())
 
-    Replica.train, Replica.load_model = paced, timed
+    BaseLearner.train, BaseLearner.load_model = paced, timed
     config = config_of(seed, steps)
     config.engine = "peers"
     summary = train_and_evaluate(config, "run")

@@ -29,11 +29,11 @@ ENDLESS = 10**6
 
 
 async def _measure() -> dict[str, Any]:
-    update = dense.Codec("int2").size(PARAMETERS)
+    update = dense.DenseCodec("int2").size(PARAMETERS)
     blocked, background = pacing.host_seconds("exact", PARAMETERS)
     speed = Speed(STEP_SECONDS, blocked, UPLINK, 5 * UPLINK, 2 * LATENCY, background)
     shares = [1 / (count + 1) for count in range(pacing.MAX_FRAGMENTS)]
-    work = pacing.Work("exact", PEERS, ENDLESS, update, shares)
+    work = pacing.Workload("exact", PEERS, ENDLESS, update, shares)
     pace = pacing.choose(work, speed, 1e9 * pretrain.HUB_GB_PER_HOUR)
     timing = Timing(pace.local_steps, pace.delay)
     lengths = Plan(ENDLESS, PEERS, 1, (1,) * pace.fragments).with_timing(timing).lengths

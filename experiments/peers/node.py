@@ -23,7 +23,7 @@ import optax
 
 import jaxdec
 from jaxdec.engines.peers.outputs import Outputs
-from jaxdec.engines.peers.replica import Replica
+from jaxdec.engines.peers.replica import BaseLearner
 
 CONTEXT, EMBEDDING, HIDDEN, ROWS, TESTED = 8, 16, 316, 32, 20_000
 STARTING = 15  # The added niceness of a peer that does not train, since all hosts share the cores.
@@ -87,7 +87,7 @@ def prioritize(change: int) -> None:
 
 
 def main(seconds: float, options: dict[str, Any]) -> None:
-    train, load_model = Replica.train, Replica.load_model
+    train, load_model = BaseLearner.train, BaseLearner.load_model
 
     reached = Outputs.reached
     limit = options.pop("seconds", None)
@@ -99,7 +99,7 @@ def main(seconds: float, options: dict[str, Any]) -> None:
     def is_over(*arguments: Any) -> bool:
         return reached(*arguments) or share_of_time() >= 1
 
-    def slow_train(replica: Replica, node: int, index: int, step: int, *scale: float) -> None:
+    def slow_train(replica: BaseLearner, node: int, index: int, step: int, *scale: float) -> None:
         nonlocal first
         start = time.monotonic()
         if scale:  # The steps with which "auto" times a peer have none.
@@ -115,7 +115,7 @@ def main(seconds: float, options: dict[str, Any]) -> None:
         load_model(*arguments)
         prioritize(STARTING)
 
-    Replica.train, Replica.load_model = slow_train, load_and_yield
+    BaseLearner.train, BaseLearner.load_model = slow_train, load_and_yield
     Outputs.reached = is_over
     with open("steps.txt", "a", buffering=1) as steps:
         result = fit(engine="peers", **options)

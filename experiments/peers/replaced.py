@@ -22,7 +22,7 @@ from jaxdec.engines.peers import kinds, states
 from jaxdec.engines.peers.batches import batches_of
 from jaxdec.loop.run_context import keep_compiled
 from jaxdec.peers import dense
-from jaxdec.peers.donating import Layout
+from jaxdec.peers.donating import StateMessageLayout
 from jaxdec.peers.learner import OuterStep
 from jaxdec.run.build import build
 
@@ -57,7 +57,7 @@ def measure(seed: int, steps: int, warmup: int | None) -> dict[str, Any]:
     peers: list[Any] = [
         kinds.replica(run.program, states.initial(run.program), "", batches) for _ in range(nodes)
     ]
-    layout = Layout(plan, peers[0])
+    layout = StateMessageLayout(plan, peers[0])
     joined_at = dict[int, int]()
     for round_, first in enumerate(range(0, steps, LOCAL_STEPS)):
         if round_ and round_ % EVERY == 0:

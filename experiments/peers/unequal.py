@@ -60,7 +60,7 @@ def _figures(world: World, cycle: float) -> dict[str, Any]:
     alone = sum(x.rounds.seconds[0] / x.step_seconds for x in world.machines)
     median = SCALE * 20e6 / 8
     speed = Speed(1.0, 0.0, median, 5 * median, 2 * LATENCY)
-    work = pacing.Work("exact", 16, ENDLESS, 8 * WIDTH * FRAGMENTS, [1 / FRAGMENTS] * FRAGMENTS)
+    work = pacing.Workload("exact", 16, ENDLESS, 8 * WIDTH * FRAGMENTS, [1 / FRAGMENTS] * FRAGMENTS)
     needed = pacing.choose(work, speed, fragments=FRAGMENTS).needed
     return {
         "least_counted": min(x.audit.tallied(world) / x.audit.steps for x in world.machines),

@@ -26,7 +26,7 @@ def main(record: str, step_seconds: float, flags: list[str]) -> None:
 
     from jaxdec import cli
     from jaxdec.engines.peers.outputs import Outputs
-    from jaxdec.engines.peers.replica import Replica
+    from jaxdec.engines.peers.replica import BaseLearner
     from jaxdec.peers.peer import Peer
 
     spent = collections.defaultdict[str, float](float)
@@ -93,10 +93,10 @@ def main(record: str, step_seconds: float, flags: list[str]) -> None:
     def evaluate(self: Any, step: int) -> None:
         self._context.log.evaluation(step, {"consensus_distance": 0.0, "bytes_sent_per_node": 0})
 
-    timed(Replica, "train")
+    timed(BaseLearner, "train")
     timed(Peer, "wait")
     for owner, name, replacement in [
-        (Replica, "_dispatch", step),
+        (BaseLearner, "_dispatch", step),
         (Outputs, "_evaluate", evaluate),
         (Outputs, "journal", journal),
     ]:

@@ -95,14 +95,16 @@ def device() -> Iterator[Line]:
         yield {"recipe": size, "state": found.state, **found.peaks}
 
 
-def predicted(line: Line, mbit: float, step_seconds: float = 6.0) -> tuple[pacing.Pace, float]:
+def predicted(
+    line: Line, mbit: float, step_seconds: float = 6.0
+) -> tuple[pacing.ExchangePace, float]:
     """Returns what "auto" chooses for `pretrain:1b` at the costs `line`, and the share of steps."""
     config = recipe("1b")
     params = model_of(config)[1].params
     count = sum(x.size for x in jax.tree.leaves(params))
     shares = fragments.shares(params, cuts=True)
-    size = dense.Codec(config.wire_dtype).size(count)
-    work = pacing.Work("exact", config.nodes, config.steps, size, shares)
+    size = dense.DenseCodec(config.wire_dtype).size(count)
+    work = pacing.Workload("exact", config.nodes, config.steps, size, shares)
     blocked = line["blocked"] * count / 1e9
     background = (line["process"] - line["training_thread"] + line["side_process"]) * count / 1e9
     speed = Speed(step_seconds, blocked, mbit * 1e6 / 8, 5 * mbit * 1e6 / 8, 0.05, background)

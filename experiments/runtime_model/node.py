@@ -16,7 +16,7 @@ import numpy as np
 from experiments.runtime_model.cells import CALIBRATED_ON, WARM, Cell
 from jaxdec.distributed.world import World, connect
 from jaxdec.loop.run_context import keep_compiled
-from jaxdec.planning.runtime.host import Engine
+from jaxdec.planning.runtime.host import HostStepTimer
 from jaxdec.planning.runtime.profile import Profile
 from jaxdec.run.build import build
 from jaxdec.tools.calibrate import of_processes
@@ -45,14 +45,14 @@ def shape(host: int, rate: int, inside: int | None) -> None:
         subprocess.run(line.split(), check=True, capture_output=True)
 
 
-def measure(world: World, engines: dict[str, Engine], cell: Cell) -> dict[str, Any]:
+def measure(world: World, engines: dict[str, HostStepTimer], cell: Cell) -> dict[str, Any]:
     """Measures a cell and returns its record for results.jsonl."""
     host = world.rank
     config = cell.config()
     name = f"{cell.method}, {cell.layers} × {cell.width}"
     if name not in engines:
         run = build(config)
-        engines[name] = Engine(world, run.program, run.data)
+        engines[name] = HostStepTimer(world, run.program, run.data)
         shape(host, FAST, None)
         engines[name].time_steps(warm=WARM)  # compiles
     shape(host, cell.rate, cell.inside)

@@ -10,7 +10,7 @@ import numpy as np
 from experiments.runtime_model.cells import Cell
 from jaxdec import topology as topologies
 from jaxdec.config import factories
-from jaxdec.planning.runtime.profile import ENGINES, Model, Profile, load
+from jaxdec.planning.runtime.profile import ENGINES, ModelProfile, Profile, load
 from jaxdec.runtime_model.model import step_seconds
 from jaxdec.topology import Topology
 
@@ -37,7 +37,7 @@ def profile_of(cell: Cell) -> Profile:
         inside = dataclasses.replace(found.between, bandwidth=cell.inside * 1e6 / 8)
     return dataclasses.replace(
         found,
-        model=Model("mlp", size, cell.layers),
+        model=ModelProfile("mlp", size, cell.layers),
         compute=cell.compute,
         between=link,
         update=found.update * size / found.model.bytes,

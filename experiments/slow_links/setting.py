@@ -43,7 +43,7 @@ def parameters() -> Any:
 def message_bytes(form: str | float) -> int:
     """Returns the size of a model in a wire format, or of a sparse update with this `keep`."""
     if isinstance(form, float):
-        return sparse.Codec(form).message_bytes(parameters())
+        return sparse.SparseCodec(form).message_bytes(parameters())
     return sum(wire.message_bytes(wire.wire_format(form), x) for x in jax.tree.leaves(parameters()))
 
 

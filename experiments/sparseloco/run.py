@@ -18,7 +18,7 @@ import numpy as np
 
 from experiments import study
 from jaxdec.algorithms import outer
-from jaxdec.gossip.sparse import Codec
+from jaxdec.gossip.sparse import SparseCodec
 
 HERE = pathlib.Path(__file__).parent
 NODES, REPEATS = 4, 3
@@ -47,7 +47,7 @@ def measure(shapes: list[tuple[int, ...]]) -> dict[str, Any]:
     The error buffer and the anchor are donated, so that the results overwrite them. The node's
     earlier messages stand in for those of the other nodes.
     """
-    codec, rng = Codec(outer.KEEP), np.random.default_rng(0)
+    codec, rng = SparseCodec(outer.KEEP), np.random.default_rng(0)
     encode, add = (jax.jit(f, donate_argnums=0) for f in (codec.encode, codec.add))
     unsent = [jnp.array(rng.standard_normal(shape, np.float32)) for shape in shapes]
     anchor = jax.block_until_ready([jnp.copy(x) for x in unsent])

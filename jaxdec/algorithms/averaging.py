@@ -62,7 +62,7 @@ def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
       >>> jax.vmap(lambda g: tx.update(g, tx.init(g))[0], axis_name="node")(jnp.array([1.0, 3.0]))
       Array([2., 2.], dtype=float32)
     """
-    if isinstance(gossip, stacked.Stacked) and gossip.few_bits != 4:
+    if isinstance(gossip, stacked.NodesGossip) and gossip.few_bits != 4:
         raise ValueError(
             f"jaxdec.Nodes cannot run an allreduce with wire_dtype={gossip.wire_dtype!r}; pass "
             "wire_dtype='int4' to Nodes"
@@ -86,7 +86,7 @@ def mean_value(gossip: Gossip, value: jax.Array, weight: jax.Array | None) -> An
     def on_device(spare: Any, weight: jax.Array | None, values: list[jax.Array]) -> tuple[Any]:
         return (mean(Gossip(gossip.topology, explicit_phase=True), values, weight),)
 
-    if isinstance(gossip, stacked.Stacked):
+    if isinstance(gossip, stacked.NodesGossip):
         return rows.on_shards(gossip, on_device, lambda *same: same, weight, value)[0]
     return mean(gossip, value, weight)
 
@@ -105,7 +105,7 @@ def _with_feedback(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
         **extra: Any,
     ) -> tuple[optax.Updates, FeedbackState]:
         del params, extra
-        if isinstance(gossip, stacked.Stacked):
+        if isinstance(gossip, stacked.NodesGossip):
             gossip.begin_all_reduce()
         else:
             _check_all_take_part(gossip)

@@ -135,7 +135,7 @@ def common_step(gossip: Gossip, count: jax.Array) -> int | jax.Array:
 
     The count of a node that has discarded an update lags behind.
     """
-    if isinstance(gossip, stacked.Stacked):
+    if isinstance(gossip, stacked.NodesGossip):
         return gossip.phase
     if not gossip.safeguards or len(gossip.topology.distinct_phases) == 1:
         return replicated.assume_equal(count)
@@ -193,7 +193,7 @@ def compressor(
 
 def need_node_axis(algorithm: str, gossip: Gossip) -> None:
     """Raises ValueError if `gossip` supports only plain calls. `algorithm` names the caller."""
-    if isinstance(gossip, stacked.Stacked):
+    if isinstance(gossip, stacked.NodesGossip):
         stacked.refuse(algorithm)
 
 

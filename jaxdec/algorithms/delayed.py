@@ -141,7 +141,7 @@ def delayed_allreduce(
             keywords |= {name: ours[name] for name in ours.keys() & keywords.keys()}
             return tx.update(inputs[0], wrapped, x, **keywords)
 
-        if isinstance(gossip, stacked.Stacked):
+        if isinstance(gossip, stacked.NodesGossip):
             _warn_of_frozen(lambda x: applied(means, state.wrapped_state, x, age=1)[0], params)
         before = _like(params, state.look_ahead_step)
         common = optax.tree.sub(params, before)
@@ -183,7 +183,7 @@ def _check_precision(params: optax.Params) -> None:
 
 def _warn_of_frozen(update: Callable[[Any], optax.Updates], params: optax.Params) -> None:
     leaves = jax.tree.leaves_with_path(params)
-    places = step_check.unchanged(lambda x: optax.apply_updates(x, update(x)), params)
+    places = step_check.unchanged_leaves(lambda x: optax.apply_updates(x, update(x)), params)
     frozen = [leaves[i] for i in sorted(places) if leaves[i][1].size]
     if frozen and len(places) < len(leaves):
         warn(

@@ -15,7 +15,7 @@ import optax
 
 from jaxdec.algorithms import blocks, linear, stability
 from jaxdec.algorithms.decentralize import combined
-from jaxdec.algorithms.table import Row
+from jaxdec.algorithms.table import AlgorithmSpec
 from jaxdec.gossip import Gossip, packing, sparse
 from jaxdec.gossip.buffers import Mixer
 from jaxdec.gossip.gossip import ALLOW
@@ -159,7 +159,7 @@ def sparseloco(
 
     Here z is the model after the previous outer step, d is z minus a node's model after the local
     steps, and e is that node's error buffer. Q keeps the largest entries of each chunk of up to
-    4096, as a sign and one of two magnitudes (see `jaxdec.gossip.sparse.Codec`). Every node
+    4096, as a sign and one of two magnitudes (see `jaxdec.gossip.sparse.SparseCodec`). Every node
     receives the q of all nodes, and q̄ averages each entry over the nodes that sent it.
 
     All nodes compute the same q̄ from the same bytes, so their z stay bitwise equal. They must
@@ -202,7 +202,7 @@ def sparseloco(
         )
     gossip._check_flat("sparseloco")
     blocks.need_node_axis("sparseloco", gossip)
-    codec = sparse.Codec(keep)
+    codec = sparse.SparseCodec(keep)
 
     def init_fn(params: optax.Params) -> SparseLocoState:
         return SparseLocoState(blocks.wide_zeros(params))
@@ -374,13 +374,13 @@ def gasloc(
 
 
 TABLE = {
-    "diloco": Row(diloco, None),
-    "fedavg": Row(fedavg, None),
-    "gasloc": Row(gasloc, None),
-    "local_sgd": Row(local_sgd, None),
-    "nesterov": Row(nesterov, None),
-    "noloco": Row(noloco, None),
-    "sparseloco": Row(sparseloco, None, compresses=True, averaged_state=("unsent",)),
+    "diloco": AlgorithmSpec(diloco, None),
+    "fedavg": AlgorithmSpec(fedavg, None),
+    "gasloc": AlgorithmSpec(gasloc, None),
+    "local_sgd": AlgorithmSpec(local_sgd, None),
+    "nesterov": AlgorithmSpec(nesterov, None),
+    "noloco": AlgorithmSpec(noloco, None),
+    "sparseloco": AlgorithmSpec(sparseloco, None, compresses=True, averaged_state=("unsent",)),
 }
 NEED_COMPLETE = ("diloco", "fedavg", "sparseloco")  # These run only on the complete graph.
 NAMES = {name: row.factory for name, row in TABLE.items()}

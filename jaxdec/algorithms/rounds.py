@@ -8,7 +8,7 @@ import optax
 from jaxdec.algorithms.accumulated import AccumulatedAdamState
 from jaxdec.algorithms.blocks import common_step
 from jaxdec.gossip import Gossip, stack_inspection
-from jaxdec.gossip.stacked import Stacked
+from jaxdec.gossip.stacked import NodesGossip
 
 # Optax states whose `count` is the number of updates. Others, such as `apply_every`, reset it.
 COUNTING = (
@@ -57,7 +57,7 @@ def round_of(
         return common_step(gossip, completed)
     if phase is not None:
         return phase
-    if isinstance(gossip, Stacked):
+    if isinstance(gossip, NodesGossip):
         return gossip.phase
     steps = _steps(state)
     if steps is None:

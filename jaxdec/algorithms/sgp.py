@@ -11,7 +11,7 @@ from jaxdec.algorithms.push_sum import check, pushed
 from jaxdec.gossip import Gossip
 
 
-class PushSumState(NamedTuple):
+class SgpState(NamedTuple):
     """State of `sgp`."""
 
     momentum: optax.Updates  # The momentum buffer m.
@@ -62,21 +62,21 @@ def sgp(
     blocks.check_momentum(momentum=momentum)
     check("sgp", gossip)
 
-    def init_fn(params: optax.Params) -> PushSumState:
-        return PushSumState(optax.tree.zeros_like(params), jnp.ones([]))
+    def init_fn(params: optax.Params) -> SgpState:
+        return SgpState(optax.tree.zeros_like(params), jnp.ones([]))
 
     def step_fn(
         updates: optax.Updates,
-        state: PushSumState,
+        state: SgpState,
         params: optax.Params,
         rate: float | jax.Array,
         phase: int | jax.Array,
         key: jax.Array | None,
-    ) -> tuple[optax.Updates, PushSumState]:
+    ) -> tuple[optax.Updates, SgpState]:
         buffer = blocks.add(blocks.scale(momentum, state.momentum), updates)
         step = blocks.scale(-rate, buffer)
         updates, weight = pushed(step, state.push_weight, params, gossip, phase, key)
-        return updates, PushSumState(buffer, weight)
+        return updates, SgpState(buffer, weight)
 
     core = blocks.stepped("sgp", init_fn, step_fn, learning_rate, gossip=gossip)
     return blocks.prepared(core, weight_decay, clip_norm, decay)

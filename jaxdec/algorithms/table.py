@@ -29,7 +29,7 @@ from jaxdec.algorithms.slowmo import slowmo
 from jaxdec.gossip import Gossip, references, wire
 
 
-class Row(NamedTuple):
+class AlgorithmSpec(NamedTuple):
     """The constructor and properties of one algorithm.
 
     Attributes:
@@ -82,8 +82,8 @@ class Row(NamedTuple):
     counterpart: str | None = None
 
 
-TABLE: dict[str, Row] = {
-    "accumulated_adamw": Row(
+TABLE: dict[str, AlgorithmSpec] = {
+    "accumulated_adamw": AlgorithmSpec(
         accumulated_adamw,
         linear.gossip_only,
         overlaps=True,
@@ -92,11 +92,11 @@ TABLE: dict[str, Row] = {
         has_references=True,
         counterpart="adamw",
     ),
-    "allreduce": Row(allreduce, None, models_sent=0, counterpart="momentum"),
-    "awc_dmsgd": Row(
+    "allreduce": AlgorithmSpec(allreduce, None, models_sent=0, counterpart="momentum"),
+    "awc_dmsgd": AlgorithmSpec(
         awc_dmsgd, linear.awc_momentum, overlaps=True, has_references=True, counterpart="momentum"
     ),
-    "choco": Row(
+    "choco": AlgorithmSpec(
         choco,
         linear.gossip_only,
         compresses=True,
@@ -106,7 +106,7 @@ TABLE: dict[str, Row] = {
         averaged_state=("copy",),
         counterpart="momentum",
     ),
-    "d2_dmsgd": Row(
+    "d2_dmsgd": AlgorithmSpec(
         d2_dmsgd,
         linear.d2,
         needs_static_symmetric=True,
@@ -114,8 +114,10 @@ TABLE: dict[str, Row] = {
         member_state=("correction",),
         counterpart="momentum",
     ),
-    "da_dmsgd": Row(da_dmsgd, linear.averaged_momentum, models_sent=2, counterpart="momentum"),
-    "decentlam": Row(
+    "da_dmsgd": AlgorithmSpec(
+        da_dmsgd, linear.averaged_momentum, models_sent=2, counterpart="momentum"
+    ),
+    "decentlam": AlgorithmSpec(
         decentlam,
         linear.decentlam,
         overlaps=True,
@@ -123,7 +125,7 @@ TABLE: dict[str, Row] = {
         has_references=True,
         counterpart="momentum",
     ),
-    "decentralized_adamw": Row(
+    "decentralized_adamw": AlgorithmSpec(
         decentralized_adamw,
         linear.gossip_only,
         overlaps=True,
@@ -132,11 +134,13 @@ TABLE: dict[str, Row] = {
         has_references=True,
         counterpart="adamw",
     ),
-    "deep_squeeze": Row(deep_squeeze, linear.gossip_only, compresses=True, counterpart="momentum"),
-    "dmsgd": Row(
+    "deep_squeeze": AlgorithmSpec(
+        deep_squeeze, linear.gossip_only, compresses=True, counterpart="momentum"
+    ),
+    "dmsgd": AlgorithmSpec(
         dmsgd, linear.local_momentum, is_local=True, has_references=True, counterpart="momentum"
     ),
-    "dsgd": Row(
+    "dsgd": AlgorithmSpec(
         dsgd,
         linear.gossip_only,
         overlaps=True,
@@ -144,8 +148,8 @@ TABLE: dict[str, Row] = {
         has_references=True,
         counterpart="momentum",
     ),
-    "dsgd_ac": Row(dsgd_ac, linear.awc_momentum, overlaps=True, counterpart="momentum"),
-    "exact_diffusion": Row(
+    "dsgd_ac": AlgorithmSpec(dsgd_ac, linear.awc_momentum, overlaps=True, counterpart="momentum"),
+    "exact_diffusion": AlgorithmSpec(
         exact_diffusion,
         linear.exact_diffusion,
         needs_static_symmetric=True,
@@ -153,7 +157,7 @@ TABLE: dict[str, Row] = {
         member_state=("correction",),
         counterpart="momentum",
     ),
-    "gradient_tracking": Row(
+    "gradient_tracking": AlgorithmSpec(
         gradient_tracking,
         linear.tracking,
         models_sent=2,
@@ -161,7 +165,7 @@ TABLE: dict[str, Row] = {
         member_state=("tracker", "gradient"),
         counterpart="momentum",
     ),
-    "momentum_tracking": Row(
+    "momentum_tracking": AlgorithmSpec(
         momentum_tracking,
         linear.momentum_tracking,
         models_sent=2,
@@ -169,10 +173,10 @@ TABLE: dict[str, Row] = {
         member_state=("correction",),
         counterpart="momentum",
     ),
-    "muon": Row(muon, linear.gossip_only, is_local=True, has_references=True),
-    "muon_adamw": Row(muon_adamw, linear.gossip_only, is_local=True, has_references=True),
-    "qg_dmsgd": Row(qg_dmsgd, linear.quasi_global, counterpart="momentum"),
-    "relay_sgd": Row(
+    "muon": AlgorithmSpec(muon, linear.gossip_only, is_local=True, has_references=True),
+    "muon_adamw": AlgorithmSpec(muon_adamw, linear.gossip_only, is_local=True, has_references=True),
+    "qg_dmsgd": AlgorithmSpec(qg_dmsgd, linear.quasi_global, counterpart="momentum"),
+    "relay_sgd": AlgorithmSpec(
         relay_sgd,
         None,
         needs_tree=True,
@@ -180,14 +184,14 @@ TABLE: dict[str, Row] = {
         graph_state=("received",),
         counterpart="momentum",
     ),
-    "sgp": Row(
+    "sgp": AlgorithmSpec(
         sgp,
         linear.local_momentum,
         push_sum=True,
         graph_state=("push_weight",),
         counterpart="momentum",
     ),
-    "slowmo": Row(slowmo, linear.local_momentum, has_exact_means=True),
+    "slowmo": AlgorithmSpec(slowmo, linear.local_momentum, has_exact_means=True),
 }
 
 NAMES = {name: row.factory for name, row in TABLE.items()}
@@ -228,7 +232,7 @@ def register(
     """
     if name in BUILTIN:
         raise ValueError(f"algorithm {name!r} is built in; register yours under another name")
-    TABLE[name] = Row(
+    TABLE[name] = AlgorithmSpec(
         factory,
         linear.gossip_only,
         models_sent,
@@ -242,9 +246,9 @@ def having(**facts: bool | int) -> tuple[str, ...]:
     """Lists the algorithms that have the given properties.
 
     Args:
-      **facts: The required values of attributes of `Row`. For example, `overlaps=True` selects
-        algorithms that can gossip while computing the gradient, and `is_local=True` selects those
-        that only add parameter averaging to a local optimizer.
+      **facts: The required values of attributes of `AlgorithmSpec`. For example, `overlaps=True`
+        selects algorithms that can gossip while computing the gradient, and `is_local=True` selects
+        those that only add parameter averaging to a local optimizer.
 
     Returns:
       The names of the matching algorithms.

@@ -22,7 +22,7 @@ class Automatic(int):
 AUTO = Automatic(16)
 
 
-class _LocalSteps(FieldReference):
+class _LocalStepsField(FieldReference):
     """An optional integer field that also accepts "auto"."""
 
     def set(self, value: Any, type_safe: bool = True) -> None:
@@ -640,7 +640,7 @@ def default_config() -> ConfigDict:
         if default is ConfigDict:
             parent[name] = {}
         elif path == "local_steps":
-            parent[name] = _LocalSteps(None, int)
+            parent[name] = _LocalStepsField(None, int)
         elif path in ("topology.directed", "topology.redraw", "topology.weighted"):
             parent[name] = _AnyType(None, default)
         else:

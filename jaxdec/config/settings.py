@@ -267,7 +267,7 @@ class Settings:
 
     @property
     def has_masses(self) -> bool:
-        """Whether nodes can be absent, or count unequally. See `gossip.given.Given`."""
+        """Whether nodes can be absent, or count unequally. See `DynamicGraphGossip`."""
         return self.participation != 1 or self.weight_nodes != "equal" or bool(self.loss_weights)
 
     @property

@@ -151,7 +151,7 @@ def abstract_batch(batch: Batch, rows: int) -> Batch:
     return jax.tree.map(abstract, batch)
 
 
-class Indexable:
+class IndexableSplit:
     """Lets a split be indexed by an integer, a slice, a list or a mask, without augmentation.
 
     >>> examples = ArrayExamples(np.arange(3.0), np.array([0, 1, 0]))
@@ -169,7 +169,7 @@ class Indexable:
         return batch if chosen.ndim else jax.tree.map(lambda x: x[0], batch)
 
 
-class ArrayExamples(Indexable):
+class ArrayExamples(IndexableSplit):
     """In-memory inputs and labels, without augmentation.
 
     Non-IID partitioning splits the examples by their labels.
@@ -299,7 +299,7 @@ class Dealt:
         return found
 
 
-class Subset(Indexable):
+class Subset(IndexableSplit):
     """The subset of a split at the given indices.
 
     >>> Subset(ArrayExamples(np.arange(6), np.zeros(6)), np.array([1, 5])).take(np.array([1]))
@@ -310,7 +310,7 @@ class Subset(Indexable):
         self.whole = examples
         self._indices = indices
         self.groups = examples.groups[indices]
-        self.report = getattr(examples, "report", "")  # See `packing.Rows`.
+        self.report = getattr(examples, "report", "")  # See `packing.PackedExamples`.
 
     def __len__(self) -> int:
         return len(self._indices)
@@ -487,7 +487,7 @@ class NodeBatches:
 
 
 class StepsPlan:
-    """A `prefetch.Plan` of the batches of several `NodeBatches` side by side, for some steps.
+    """A `prefetch.BatchPlan` of the batches of several `NodeBatches` side by side, for some steps.
 
     It reads only the rows from the first to the last of the needed `shards`. See `prefetch.Budget`.
     """

@@ -155,7 +155,7 @@ def _digests(source: Any, memo: dict[Any, Any] | None) -> dict[str, Digest]:
     A source that is not in memory may augment its examples at random. Some of them are therefore
     read twice, and the columns that differ are left out.
     """
-    if isinstance(source, indexed.Arrays):
+    if isinstance(source, indexed.ArraySource):
         return {name: _remembered(x, memo) for name, x in columns(source.tree).items()}
     size = sum(x.nbytes for x in jax.tree.leaves(_first(source)))
     if isinstance(source, indexed.Indexed) and type(source.source) is list:

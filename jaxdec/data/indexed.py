@@ -38,10 +38,11 @@ _RECORD_SOURCE = "ArrayRecordDataSource"
 _RECORD_PACKAGES = ("tensorflow_datasets.", "grain.", "array_record.")
 
 
-class Arrays:
+class ArraySource:
     """Examples in memory: a pytree of arrays [examples, ...].
 
-    >>> Arrays({"x": np.arange(3.0), "label": np.array([4, 5, 6])}, "train").take(np.array([2]))
+    >>> columns = {"x": np.arange(3.0), "label": np.array([4, 5, 6])}
+    >>> ArraySource(columns, "train").take(np.array([2]))
     {'label': array([6]), 'x': array([2.])}
     """
 
@@ -88,9 +89,9 @@ class Arrays:
         self._normalizer.check_integers(jax.tree.map(merged, batch), self._name)
         return batch
 
-    def part(self, start: int, stop: int) -> "Arrays":
+    def part(self, start: int, stop: int) -> "ArraySource":
         """Returns a range of the examples, without copying them."""
-        part = Arrays(
+        part = ArraySource(
             jax.tree.map(lambda x: x[start:stop], self.tree), self._name, self._normalizer
         )
         if self.labels is not None:  # They may be text, which the tree lacks.
@@ -175,7 +176,7 @@ class Indexed:
 
     @property
     def is_table(self) -> bool:
-        """See `Arrays`."""
+        """See `ArraySource`."""
         return self._stacked is not None
 
     @functools.cached_property
@@ -284,13 +285,13 @@ def examples(
     Raises:
       ConfigError: the source is neither indexable nor iterable.
     """
-    if isinstance(source, Arrays | Indexed) or (
+    if isinstance(source, ArraySource | Indexed) or (
         hasattr(source, "take") and hasattr(source, "groups")
     ):
         return source
     is_tree = is_container(source) and not isinstance(source, list | None)
     if is_tree or is_table(source) or isinstance(source, np.ndarray | jax.Array):
-        return Arrays(source, name, normalizer)
+        return ArraySource(source, name, normalizer)
     is_indexable = hasattr(source, "__len__") and hasattr(source, "__getitem__")
     if is_indexable and not grain_pipelines.has_batch(source):
         return Indexed(grain_pipelines.one_epoch(source), name, normalizer, has_workers=has_workers)
@@ -309,7 +310,7 @@ def with_validation(train: Any, share: float) -> tuple[Any, Any]:
             f"config.data.validation_split={share} cannot divide train, which is an iterator; "
             "pass arrays or an indexable dataset"
         )
-    if isinstance(train, Arrays | Indexed):
+    if isinstance(train, ArraySource | Indexed):
         first = last_share(len(train), share)
         return train.part(0, first), train.part(first, len(train))
     divided = Dataset(train, train, (), 0).with_validation(share)
@@ -326,7 +327,7 @@ def check_partition(name: str, train: Any) -> None:
             "already split over the nodes; use 'iid', or pass the arrays of all examples"
         )
     # A split of a built-in dataset always knows its groups.
-    if name in partition.IID or not isinstance(train, Arrays | Indexed):
+    if name in partition.IID or not isinstance(train, ArraySource | Indexed):
         return
     try:
         labels.as_integers(train.labels, len(train))
@@ -353,7 +354,7 @@ def known_length(source: Any) -> int | None:
 
 
 class Selections:
-    """Batches that are each given as a split and indices. It is also a `prefetch.Plan`."""
+    """Batches that are each given as a split and indices. It is also a `prefetch.BatchPlan`."""
 
     run = 1
 
@@ -390,7 +391,7 @@ class InOrder:
       shards: The number of devices that share a batch. A batch that they cannot share evenly must
         be held whole by each, so it is cut into batches of `size / shards` examples.
 
-    >>> [len(batch) for batch in InOrder(Arrays(np.zeros(5), "test"), 2)]
+    >>> [len(batch) for batch in InOrder(ArraySource(np.zeros(5), "test"), 2)]
     [2, 2, 1]
     """
 

@@ -77,7 +77,7 @@ class Budget:
         return Budget(processes, self.cores // iterators, self.bytes // iterators, self.shards)
 
 
-class Plan(Protocol):
+class BatchPlan(Protocol):
     """A sequence of batches, of which any rows can be read on their own."""
 
     sources: list[Any]  # The splits that they come from.
@@ -120,24 +120,24 @@ def whole(batches: Any, start: int, budget: Budget) -> Iterator[PyTree]:
         yield from rest
 
 
-def in_pieces(plan: Plan, budget: Budget) -> Iterator[PyTree]:
+def in_pieces(plan: BatchPlan, budget: Budget) -> Iterator[PyTree]:
     """Yields the batches of a plan. Threads or processes read them ahead of time, in pieces."""
     if len(plan.edges) < 2:
         return
     [example] = plan.read(0, 0, 1, {})
     layout = choose_layout(plan, _size(example), budget)
-    pieces = _Pieces(plan, layout)
-    readers: workers.Workers | _Threads
+    pieces = _PieceIndex(plan, layout)
+    readers: workers.Workers | _ReaderThreads
     if layout.has_processes:
         size = layout.piece * _size(example)
         readers = workers.Workers(pieces, pieces.count, layout.readers, size)
     else:
-        readers = _Threads(pieces, pieces.count, layout.readers)
+        readers = _ReaderThreads(pieces, pieces.count, layout.readers)
     with contextlib.closing(readers):
         yield from _in_background(_assembled(plan, readers, example), layout.ahead)
 
 
-class _Threads:
+class _ReaderThreads:
     """Like `workers.Workers`, with threads that share `f`."""
 
     def __init__(self, f: Callable[[int], Any], count: int, threads: int):
@@ -153,7 +153,7 @@ class _Threads:
         self._is_closed = True
 
 
-class Layout(NamedTuple):
+class ReaderLayout(NamedTuple):
     """How the examples of a plan are divided among its readers.
 
     The batches are read in rounds. A round is cut into spans of consecutive examples, which advance
@@ -170,7 +170,7 @@ class Layout(NamedTuple):
     bytes: int  # The most that the readers and all unclaimed batches hold.
 
 
-def choose_layout(plan: Plan, example_bytes: int, budget: Budget) -> Layout:
+def choose_layout(plan: BatchPlan, example_bytes: int, budget: Budget) -> ReaderLayout:
     """Returns the layout with the most readers that fit the budget."""
     count = plan.edges[-1]
     rows = _longest(plan.edges)
@@ -190,10 +190,10 @@ def choose_layout(plan: Plan, example_bytes: int, budget: Budget) -> Layout:
     batches = max(1, min(-(-spans * plan.run // rows), room // 2))
     ahead = max(1, min(max(batches, _AHEAD), room - batches))
     held = readers * per_reader + (ahead - 1 + batches) * batch_bytes
-    return Layout(readers, processes > 0, piece, spans, batches, ahead, held)
+    return ReaderLayout(readers, processes > 0, piece, spans, batches, ahead, held)
 
 
-def _processes(plan: Plan, budget: Budget, piece_bytes: int) -> int:
+def _processes(plan: BatchPlan, budget: Budget, piece_bytes: int) -> int:
     """Returns the number of worker processes to start."""
     count = budget.workers
     if count is None:
@@ -229,10 +229,10 @@ def _size(tree: PyTree) -> int:
 _Part = tuple[int, int, dict[str, np.ndarray]]  # A batch's index, a row, and columns from there on.
 
 
-class _Pieces:
+class _PieceIndex:
     """Maps the index of a piece to its parts. Consecutive pieces belong to different spans."""
 
-    def __init__(self, plan: Plan, layout: Layout):
+    def __init__(self, plan: BatchPlan, layout: ReaderLayout):
         self._plan = plan
         self._layout = layout
         self._per_span = -(-layout.batches * _longest(plan.edges) // (layout.spans * layout.piece))
@@ -279,7 +279,7 @@ class _Recycled:
         return flat.reshape(shape)
 
 
-def _assembled(plan: Plan, pieces: Iterable[list[_Part]], example: PyTree) -> Iterator[PyTree]:
+def _assembled(plan: BatchPlan, pieces: Iterable[list[_Part]], example: PyTree) -> Iterator[PyTree]:
     """Copies pieces into batches with the structure of `example`, and yields these in order."""
     names, structure = list(columns(example)), jax.tree.structure(example)
     begun: dict[int, dict[str, np.ndarray]] = {}

@@ -10,7 +10,7 @@ from rich.console import Console
 _LOG_SECONDS = 10
 
 
-class Progress:
+class TaskProgress:
     """The progress of one task, which may be interrupted by other work."""
 
     def __init__(self, title: str):

@@ -21,7 +21,7 @@ from jaxdec.data.dataset import (
     sample,
 )
 from jaxdec.data.indexed import (
-    Arrays,
+    ArraySource,
     Indexed,
     InOrder,
     examples,
@@ -138,7 +138,12 @@ class OwnArrays(NodeBatches):
     """Like `OwnBatches`, but much faster, for nodes whose data are arrays with the same columns."""
 
     def __init__(
-        self, own: Mapping[int, Arrays], normalizer: Normalizer, rows: int, seed: int, steps: int
+        self,
+        own: Mapping[int, ArraySource],
+        normalizer: Normalizer,
+        rows: int,
+        seed: int,
+        steps: int,
     ):
         first, parts = next(iter(own.values())), {i: np.arange(len(x)) for i, x in own.items()}
         super().__init__(first, parts, rows, seed, steps, list(own))
@@ -225,7 +230,7 @@ class UserData:
             train = EachNode(train.over(nodes, train.values))
         self.own_test_sets: dict[str, Callable[[int], Any]] = {}
         self._source, self.normalizer = train, normalizer or Normalizer()
-        self.train: Arrays | Indexed | None = None
+        self.train: ArraySource | Indexed | None = None
         self.test_sets: dict[str, Examples | list[Batch]] = {}
         self._batch_size, self._eval_examples = batch_size, eval_examples
         self._stream: Stream | None = None
@@ -289,7 +294,10 @@ class UserData:
             parts, label = [self.test_of(name, node) for node in nodes], label_of_test(name)
             yield (
                 name,
-                [Arrays(x[0], label, self.normalizer) if isinstance(x, list) else x for x in parts],
+                [
+                    ArraySource(x[0], label, self.normalizer) if isinstance(x, list) else x
+                    for x in parts
+                ],
             )
 
     def test_of(self, name: str, node: int) -> Examples | list[Batch] | None:
@@ -311,7 +319,7 @@ class UserData:
             raise ConfigError(f"{label} has examples of different shapes; pad them to one shape")
         return [jax.tree.map(lambda *x: np.concatenate(x), *batches)] if batches else None
 
-    def _examples(self, source: Any, name: str, batch_size: int) -> Arrays | Indexed | None:
+    def _examples(self, source: Any, name: str, batch_size: int) -> ArraySource | Indexed | None:
         found = examples(source, name, self.normalizer, has_workers=self._has_workers)
         if isinstance(found, Indexed) and self._trains:
             found.check_first_item(batch_size)
@@ -400,7 +408,9 @@ class UserData:
         if self._dead:
             return OwnBatches([self._with_dead_nodes(i, batches_of) for i in nodes])
         own = {node: source_of(node) for node in nodes}
-        kinds = {_signature(x.tree, 1) if isinstance(x, Arrays) else None for x in own.values()}
+        kinds = {
+            _signature(x.tree, 1) if isinstance(x, ArraySource) else None for x in own.values()
+        }
         if len(kinds) == 1 and None not in kinds:
             return OwnArrays(own, self.normalizer, batch_size, seed, steps)
         return OwnBatches([batches_of(i) for i in nodes])

@@ -78,7 +78,7 @@ def like(outline: Outline | PairsOutline | PackedOutline, **fields: Any) -> Data
 
 class _Pixels(ArrayExamples):
     report = REPORT
-    is_table = True  # See `indexed.Arrays`.
+    is_table = True  # See `indexed.ArraySource`.
     as_test: "_Pixels"
 
 
@@ -110,7 +110,7 @@ def _images(outline: Outline, fields: dict[str, Any], rng: np.random.Generator) 
     return Dataset(train, test, outline.shape, outline.groups, is_cropped=outline.is_cropped)
 
 
-class _Text(ArrayExamples):
+class _SyntheticText(ArrayExamples):
     """Its inputs hold one more token, and its labels are the numbers of files."""
 
     report = REPORT
@@ -126,9 +126,9 @@ def _text(outline: Outline, fields: dict[str, Any], rng: np.random.Generator) ->
     if vocabulary is None:
         raise DataError("data.synthetic=True needs data.vocabulary; set it to the number of tokens")
 
-    def split(count: int) -> _Text:
+    def split(count: int) -> _SyntheticText:
         tokens = rng.integers(vocabulary, size=count + context, dtype=np.int32)
-        return _Text(sliding_window_view(tokens, context + 1), np.arange(count) % _FILES)
+        return _SyntheticText(sliding_window_view(tokens, context + 1), np.arange(count) % _FILES)
 
     return Dataset(split(outline.train), split(outline.test), (context,), vocabulary)
 
@@ -143,7 +143,7 @@ def _conversations(
     longest = conversations.MAX_DEFAULT_CONTEXT
     context = fields.get("context") or conversations.default_context(repository, longest)
 
-    def split(count: int) -> packing.Rows:
+    def split(count: int) -> packing.PackedExamples:
         tokens = rng.integers(vocabulary, size=(count, context + 1), dtype=np.int32)
         learned = np.ones(context + 1, bool)
         rows = packing.pack([[Tokens(ids, learned)] for ids in tokens], context)
@@ -161,7 +161,7 @@ class _Suffixes(Texts):
         return (np.arange(len(self.lengths)) % _SENTENCES + 1) * LONGEST - self.lengths
 
 
-class _Pairs(SentencePairs):
+class _SyntheticPairs(SentencePairs):
     report = REPORT
 
 
@@ -185,7 +185,7 @@ def _translation(outline: PairsOutline, rng: np.random.Generator) -> Translation
         max(blank.train.shape[1], blank.test.shape[1]),
     )
     train, test = (
-        _Pairs(texts(split.sources), texts(split.targets), shape)
+        _SyntheticPairs(texts(split.sources), texts(split.targets), shape)
         for split in (blank.train, blank.test)
     )
     tokenizer = _Numerals()

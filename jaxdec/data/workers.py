@@ -66,7 +66,7 @@ class Workers:
             pickled = _pickled(f)
             shape = processes * SLOTS, size + _PADDING - size % _ALIGNMENT
             self._slots = grain.multiprocessing.SharedMemoryArray(shape, np.uint8)
-            copy = _Copy(pickled, self._slots)
+            copy = _PickledFunction(pickled, self._slots)
             atexit.register(self.close)
             try:
                 for first in range(min(processes, count)):
@@ -88,7 +88,7 @@ class Workers:
         turns = zip(itertools.cycle(self._iterators), itertools.cycle(np.asarray(self._slots)))
         for iterator, slot in itertools.islice(turns, self._count):
             result = next(iterator)
-            if isinstance(result, _Failure):
+            if isinstance(result, _WorkerFailure):
                 raise ConfigError(
                     f"a process of data.workers failed to read the data ({result.error}); set "
                     "data.workers=0 to read it in the training process, with a full traceback"
@@ -139,7 +139,7 @@ def _pickled(f: Callable[[int], Any]) -> bytes:
         ) from error
 
 
-class _Failure(NamedTuple):
+class _WorkerFailure(NamedTuple):
     error: str  # An exception itself may not survive pickling, and would then never arrive.
 
 
@@ -167,7 +167,7 @@ def _stored(result: Any, slot: np.ndarray) -> Any:
     return jax.tree.unflatten(structure, leaves)
 
 
-class _Copy:
+class _PickledFunction:
     """A function that is unpickled at its first call, so that a failure of that is reported too."""
 
     def __init__(self, pickled: bytes, slots: np.ndarray):
@@ -184,7 +184,7 @@ class _Copy:
         try:
             return _stored(self._f(index), np.asarray(self._slots)[index % len(self._slots)])
         except (Exception, SystemExit) as error:
-            return _Failure(f"{type(error).__name__}: {' '.join(str(error).split()):.1000}")
+            return _WorkerFailure(f"{type(error).__name__}: {' '.join(str(error).split()):.1000}")
 
 
 @contextlib.contextmanager

@@ -40,7 +40,7 @@ EXITED_EARLY = "its program ended while the others were training; call fit on ev
 
 
 @dataclasses.dataclass
-class Peer:
+class ControlPeer:
     """The process at the other end of a control connection."""
 
     wire: socket.socket
@@ -90,7 +90,7 @@ class Peer:
         return None
 
 
-class Watch:
+class HeartbeatThread:
     """A background thread that exchanges heartbeats, and ends this process if a peer is lost.
 
     Args:
@@ -110,7 +110,7 @@ class Watch:
 
     def __init__(
         self,
-        peers: list[Peer],
+        peers: list[ControlPeer],
         seconds: float,
         end: Callable[[str], None] | None = None,
         main: MainThread | None = None,
@@ -128,7 +128,7 @@ class Watch:
         self._deserted: float | None = None  # Since when a needed peer has been exiting.
         self.own_failure = ""
         # The first peer that has failed: when to exit for it, the peer, and its error message.
-        self._failure: tuple[float, Peer, str] | None = None
+        self._failure: tuple[float, ControlPeer, str] | None = None
         self._selector = selectors.DefaultSelector()
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -240,7 +240,7 @@ class Watch:
                 "that one's data loader and disk"
             )
 
-    def _listen(self, peer: Peer) -> None:
+    def _listen(self, peer: ControlPeer) -> None:
         messages = peer.receive()
         if messages is None:
             self.abort(f"{peer} died", peer)
@@ -259,7 +259,7 @@ class Watch:
                     self._failure = (time.monotonic() + GRACE, peer, message["ended"])
                 return
 
-    def abort(self, reason: str, culprit: Peer | None = None) -> None:
+    def abort(self, reason: str, culprit: ControlPeer | None = None) -> None:
         """Ends this process and its peers, which all report `reason`."""
         if self._leads and culprit is not None:
             job_file.tell(blamed=[1 + self._all_peers.index(culprit)])
@@ -298,7 +298,7 @@ def meet(
     timeout: float,
     token: str = "",
     service_port: int | None = None,
-) -> tuple[list[Peer], str]:
+) -> tuple[list[ControlPeer], str]:
     """Opens control connections between process 0 and all other processes of a job.
 
     This process has index `process` out of `processes`. `coordinator` is the HOST:PORT of process
@@ -339,7 +339,7 @@ def meet(
             host = f"[{own}]" if ":" in own else own or launchers.LOOPBACK
             return peers, f"{host}:{service}"
         host = host.strip("[]")
-        peer = Peer(_reach(coordinator, host, int(port), deadline, opened), "process 0")
+        peer = ControlPeer(_reach(coordinator, host, int(port), deadline, opened), "process 0")
         answer = _join(coordinator, peer, hello, token, deadline + ANSWER)
         peer.name = answer["name"]
         opened.pop_all()
@@ -358,7 +358,9 @@ def meet_again(job: launchers.Job, timeout: float) -> dict[int, socket.socket]:
             for peer in peers:
                 peer.send({})
         else:
-            peers = [Peer(_reach(coordinator, host.strip("[]"), int(port), deadline, opened), "")]
+            peers = [
+                ControlPeer(_reach(coordinator, host.strip("[]"), int(port), deadline, opened), "")
+            ]
             hello = {"processes": job.processes, "process": job.process}
             _join(coordinator, peers[0], hello, job.token, deadline + ANSWER)
         opened.pop_all()
@@ -369,7 +371,9 @@ def meet_again(job: launchers.Job, timeout: float) -> dict[int, socket.socket]:
     return {i: peer.wire for i, peer in enumerate(peers, start=int(job.process == 0))}
 
 
-def _join(coordinator: str, peer: Peer, hello: Message, token: str, deadline: float) -> Message:
+def _join(
+    coordinator: str, peer: ControlPeer, hello: Message, token: str, deadline: float
+) -> Message:
     """Authenticates with process 0, and returns its reply once all processes have connected.
 
     `hello` describes this process, and `token` is the secret that the job's processes share.
@@ -405,13 +409,13 @@ def _accept_peers(
     token: str,
     deadline: float,
     opened: contextlib.ExitStack,
-) -> list[Peer]:
+) -> list[ControlPeer]:
     """Accepts a connection from each other process of the job, and returns the connections.
 
     This runs on process 0. It rejects a process that reports an invalid index, or a process count
     other than `processes`.
     """
-    found: dict[int, Peer] = {}
+    found: dict[int, ControlPeer] = {}
     hint = "check that it runs with the same --coordinator, or raise --connect_timeout"
     own = launchers.listening_address(coordinator)
     with (
@@ -429,7 +433,7 @@ def _accept_peers(
                 job_file.tell(blamed=missing)
                 raise PeerTimeoutError(reason)
             wire, theirs = arrival
-            peer = Peer(opened.enter_context(wire), str(theirs.get("name")))
+            peer = ControlPeer(opened.enter_context(wire), str(theirs.get("name")))
             if theirs.get("processes") != processes:
                 hint = (
                     f"{peer.name}) was started with --processes={theirs.get('processes')}, but "

@@ -31,7 +31,7 @@ class Feature(enum.Enum):
     COMPLEX = "complex parameters"
 
 
-class Connection(enum.Enum):
+class ConnectionKind(enum.Enum):
     """A way for the processes of a job to find each other."""
 
     JAX = enum.auto()
@@ -48,24 +48,24 @@ class Engine(NamedTuple):
       features: What it supports.
     """
 
-    connection: Connection
+    connection: ConnectionKind
     is_synchronous: bool
     features: frozenset[Feature]
 
     @property
     def uses_mpi(self) -> bool:
         """Whether processes connect through MPI."""
-        return self.connection is Connection.MPI
+        return self.connection is ConnectionKind.MPI
 
     @property
     def uses_hub(self) -> bool:
         """Whether processes meet at a hub, and may join and leave."""
-        return self.connection is Connection.HUB
+        return self.connection is ConnectionKind.HUB
 
     @property
     def is_one_program(self) -> bool:
         """Whether one XLA program runs all nodes, and they communicate in the compiled step."""
-        return self.connection is Connection.JAX
+        return self.connection is ConnectionKind.JAX
 
     @property
     def has_workers(self) -> bool:
@@ -82,24 +82,24 @@ DEFAULT = "spmd"
 _ALL = frozenset(Feature)
 TABLE = {
     "spmd": Engine(
-        Connection.JAX,
+        ConnectionKind.JAX,
         is_synchronous=True,
         features=_ALL - {Feature.WIRE_COMPRESSION},
     ),
     "host": Engine(
-        Connection.MPI,
+        ConnectionKind.MPI,
         is_synchronous=True,
         features=_ALL
         - {Feature.HIERARCHY, Feature.NODE_COLLECTIVES, Feature.COLUMN_STOCHASTIC}
         - {Feature.NODE_MASSES, Feature.SCORED_NODES, Feature.DELAYED, Feature.SHARES},
     ),
     "async": Engine(
-        Connection.MPI,
+        ConnectionKind.MPI,
         is_synchronous=False,
         features=frozenset({Feature.OWN_STARTS, Feature.SHARED_STATE, Feature.COMPLEX}),
     ),
     "peers": Engine(
-        Connection.HUB,
+        ConnectionKind.HUB,
         is_synchronous=False,
         features=frozenset({Feature.LOCAL_STEPS, Feature.SHARED_ITERATOR, Feature.LINE_SEARCH}),
     ),

@@ -16,7 +16,14 @@ from etils import epy
 from jax.experimental import multihost_utils
 
 from jaxdec.distributed import autotuning, gpus, job_file
-from jaxdec.distributed.control_sockets import GRACE, HANGS, Watch, end_process, meet, meet_again
+from jaxdec.distributed.control_sockets import (
+    GRACE,
+    HANGS,
+    HeartbeatThread,
+    end_process,
+    meet,
+    meet_again,
+)
 from jaxdec.distributed.launchers import LOOPBACK, Job, listening_address
 from jaxdec.distributed.watchdog import MainThread
 from jaxdec.errors import EXIT_CODES, HostsError, TrainingInterruptedError, exit_code, print_warning
@@ -29,7 +36,7 @@ FOREVER = 10**9  # Milliseconds. The control sockets end a wait for a lost proce
 XLA_SECONDS = 7200  # The least time after which XLA aborts a process whose GPUs wait.
 
 
-_watch: Watch | None = None  # Global, like the state of jax.distributed.
+_watch: HeartbeatThread | None = None  # Global, like the state of jax.distributed.
 _meeting: tuple[Job, float] | None = None  # The connected job, and its timeout.
 _hostnames: list[str] = []  # Each process's hostname, once all are connected.
 _collectives = itertools.count()  # Numbers the collectives, which all processes call in order.
@@ -81,7 +88,7 @@ def _connected(job: Job, timeout: float, watchdog_seconds: float) -> Iterator[No
     _meeting = job, timeout
     spans_hosts = any(peer.is_remote for peer in peers)
     main = MainThread(lambda: HANGS * (_watch.seconds if _watch else watchdog_seconds))
-    _watch = Watch(peers, watchdog_seconds, main=main, leads=job.process == 0)
+    _watch = HeartbeatThread(peers, watchdog_seconds, main=main, leads=job.process == 0)
 
     def is_expected(error: BaseException) -> bool:
         # After Ctrl-C, all processes turn the error that stopped them into a KeyboardInterrupt.

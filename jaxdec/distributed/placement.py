@@ -18,7 +18,7 @@ from jaxdec._arrays import default_device
 from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import is_key
 from jaxdec.xla import compiler
-from jaxdec.xla.dispatch import Lifted
+from jaxdec.xla.dispatch import PhasedJit
 
 REPLICATED = PartitionSpec()
 # The copies of device arrays that are in use, by the original's id and the copy's sharding.
@@ -55,10 +55,12 @@ class Placement:
     vmapped: bool | None = None
     disable_passes: frozenset[str] = frozenset()
 
-    def lift(self, f: Callable[..., Any], *, out_shardings: PyTree = None, **kwargs: Any) -> Lifted:
+    def lift(
+        self, f: Callable[..., Any], *, out_shardings: PyTree = None, **kwargs: Any
+    ) -> PhasedJit:
         """Turns `f`, a function of one node's arrays, into a function that runs on all nodes."""
         kwargs |= dict(compiler_options=self.compiler_options, disable_passes=self.disable_passes)
-        lifted: Lifted
+        lifted: PhasedJit
         if self.mesh is None:
             lifted = nodes.simulate(f, vmapped=self.vmapped, **kwargs)
         elif self.nodes_per_device > 1:

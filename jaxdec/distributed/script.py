@@ -25,7 +25,7 @@ from jaxdec.xla import platforms
 IDLE_WATCHDOG_SECONDS = 600.0
 
 
-class _Connection:
+class _DisconnectAtExit:
     """Disconnects this process from the job's other processes when Python exits.
 
     After an uncaught exception, the process exits with the code that `errors.exit_code` assigns to
@@ -73,7 +73,7 @@ class _Connection:
         self.stack.close()
 
 
-_connection: _Connection | None = None
+_connection: _DisconnectAtExit | None = None
 
 
 def initialize(
@@ -129,7 +129,7 @@ def initialize(
         return
     platforms.choose()
     # Created first, so that a failure to connect gets its exit code too.
-    connection = _Connection(engine or engine_table.DEFAULT)
+    connection = _DisconnectAtExit(engine or engine_table.DEFAULT)
     connection.stack.enter_context(signals.retry_on_sigterm())
     connection.world = connection.stack.enter_context(
         startup.connect(connection.engine, given, connect_timeout, IDLE_WATCHDOG_SECONDS)

@@ -19,7 +19,7 @@ OWN_WORK = ("jax/_src/compiler.py", "/threading.py")
 DEVICE_CALLS = ("/jax/_src/", "/jaxdec/xla/")
 
 
-class _Call:
+class _CallMarker:
     """Identifies one call of a function, as the trace function of its frame. It traces nothing.
 
     The next call may reuse the frame's address, and keeping the frame would keep its arrays.
@@ -31,8 +31,8 @@ class _Call:
 
 def _place(frame: FrameType) -> object:
     """Returns a value that stays equal while one call of a function is at one instruction."""
-    if not isinstance(frame.f_trace, _Call):
-        frame.f_trace = _Call()
+    if not isinstance(frame.f_trace, _CallMarker):
+        frame.f_trace = _CallMarker()
     return frame.f_trace, frame.f_lasti
 
 

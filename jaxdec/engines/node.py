@@ -25,7 +25,7 @@ from jaxdec.run.tasks.objective import WEIGHT
 from jaxdec.workdir.state import NODE, TrainState
 
 
-class Model(NamedTuple):
+class NodeModel(NamedTuple):
     """The parameters, optimizer state and batch statistics of one node."""
 
     params: PyTree
@@ -34,17 +34,17 @@ class Model(NamedTuple):
 
 
 # (node, model, batch, gradient number) → (metrics, gradient, batch statistics).
-GradientFn = Callable[[int, Model, data.Batch, int], tuple[PyTree, PyTree, PyTree]]
+GradientFn = Callable[[int, NodeModel, data.Batch, int], tuple[PyTree, PyTree, PyTree]]
 
 
-def stacked(models: Sequence[Model], step: int) -> TrainState:
+def stacked(models: Sequence[NodeModel], step: int) -> TrainState:
     """Stacks the models of several nodes into one `TrainState` on the first local device."""
     models = jax.device_put(list(models), jax.local_devices()[0])
     every = jax.tree.map(lambda *leaves: jnp.stack(leaves), *models)
     return TrainState(jnp.int32(step), every.params, every.statistics, every.opt_state)
 
 
-def stacked_on_host(models: Sequence[Model], step: int) -> TrainState:
+def stacked_on_host(models: Sequence[NodeModel], step: int) -> TrainState:
     """Like `stacked`, in host memory."""
     every = concatenated([jax.tree.map(lambda x: x[None], on_host(model)) for model in models])
     counter: Any = np.asarray(step, np.int32)
@@ -67,7 +67,7 @@ def concatenated(trees: Sequence[PyTree]) -> PyTree:
     return jax.tree.map(lambda *xs: (jnp if is_key(xs[0]) else np).concatenate(xs), *trees)
 
 
-def host_state(model: Model, step: int, *, copy: bool = False) -> TrainState:
+def host_state(model: NodeModel, step: int, *, copy: bool = False) -> TrainState:
     """Returns one node's state in host memory, with a node axis of length 1.
 
     If `copy` is false and `model` is on a CPU device, the result may be a view of its buffers.
@@ -81,9 +81,9 @@ def host_state(model: Model, step: int, *, copy: bool = False) -> TrainState:
     return TrainState(counter, params, statistics, opt_state)
 
 
-def take_model(state: TrainState) -> Model:
-    """Copies a single-node `state` to a `Model` on the host, and frees its device arrays."""
-    arrays = Model(state.params, state.opt_state, state.statistics)
+def take_model(state: TrainState) -> NodeModel:
+    """Copies a single-node `state` to a `NodeModel` on the host, and frees its device arrays."""
+    arrays = NodeModel(state.params, state.opt_state, state.statistics)
     model = jax.tree.map(lambda x: x[0] if is_key(x) else np.array(x)[0, ...], arrays)
     for x in jax.tree.leaves(arrays):
         if isinstance(x, jax.Array) and not is_key(x):
@@ -139,7 +139,7 @@ def make_gradient_fn(program: Program) -> GradientFn:
     # One copy of the frozen parameters for each sharding of a worker.
     frozen = functools.cache(lambda sharding: jax.device_put(program.model.frozen, sharding))
 
-    def gradient_fn(worker: int, model: Model, batch: data.Batch, number: int) -> Any:
+    def gradient_fn(worker: int, model: NodeModel, batch: data.Batch, number: int) -> Any:
         rest = frozen(jax.tree.leaves(model.params)[0].sharding)
         shared = shard_batch(batch, model)
         return compiled(model.params, model.statistics, rest, shared, worker, number)

@@ -32,15 +32,15 @@ def train_run(run: Run, folder: storage.Path | None) -> Store:
     return store
 
 
-def train(session: RunContext, loop: step_loop.StepLoop | None = None) -> dict[str, Any]:
+def train(context: RunContext, loop: step_loop.StepLoop | None = None) -> dict[str, Any]:
     """Trains all nodes synchronously, and returns throughput and traffic figures.
 
     `loop` is the run's loop over steps, if that has been compiled already.
     """
-    reporter = Reporter(session)
+    reporter = Reporter(context)
     reporter.catch_up(reporter.traffic.bytes_until(reporter.step))
-    group = lockstep.Lockstep([reporter], step_loop.SingleRun(session, loop))
-    reporter.prepare_evaluation(session.state)
+    group = lockstep.Lockstep([reporter], step_loop.SingleRun(context, loop))
+    reporter.prepare_evaluation(context.state)
     lockstep.train([group])
     if isinstance(ending := group.endings()[0], TrainingDivergedError):
         raise ending

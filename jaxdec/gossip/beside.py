@@ -16,7 +16,7 @@ from jaxdec.xla import node_vmap
 class StackedMixer(Mixer):
     """A mixer for stacked arrays, whose buffers stay finite so that a trainer can roll back."""
 
-    gossip: stacked.Stacked
+    gossip: stacked.NodesGossip
 
     def init(self, params: Arrays) -> Buffers:
         return jax.vmap(super().init)([_if_finite(x, 0) for x in params])

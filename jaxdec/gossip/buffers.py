@@ -8,7 +8,7 @@ import optax
 from jaxdec._typing import PyTree
 from jaxdec.gossip import momentum, references
 from jaxdec.gossip.gossip import Gossip
-from jaxdec.gossip.stacked import Stacked
+from jaxdec.gossip.stacked import NodesGossip
 
 # "references" has a tree like the parameters for each neighbour, and "velocity" is such a tree.
 Buffers: TypeAlias = dict[str, Any]
@@ -65,9 +65,9 @@ class Mixer:
         """Returns the buffers for the start of a run. References cost one global average."""
         buffers: Buffers = {}
         if self.has_references:
-            buffers["references"] = list(references.first(self.gossip, params))
+            buffers["references"] = list(references.initial_references(self.gossip, params))
         if self.beta is not None:
-            buffers["velocity"] = momentum.first(params)
+            buffers["velocity"] = momentum.initial_velocity(params)
         return buffers
 
     def mix(
@@ -78,7 +78,7 @@ class Mixer:
         `after` is a tree like `params`, such as the gradient, whose computation hides the transfer.
         """
         delta, moved = self.exchange(params, buffers, phase, key, after)
-        is_idle = isinstance(self.gossip, Stacked) and self.gossip.is_idle
+        is_idle = isinstance(self.gossip, NodesGossip) and self.gossip.is_idle
         if self.beta is not None and not is_idle:
             delta, moved["velocity"] = momentum.accelerate(delta, buffers["velocity"], self.beta)
         return delta, buffers | moved

@@ -25,7 +25,7 @@ _APART = 1e-3  # The same for common models, relative to their norm. Their round
 _DELAY = _WRAPPED, feedback.ERRORS, feedback.UNSENT, feedback.LOOK_AHEAD
 
 
-class Watch:
+class DriftCheck:
     """Compares the nodes after the first update and then periodically."""
 
     def __init__(self, mesh: Mesh):
@@ -68,7 +68,7 @@ class Watch:
 
     def _edited_parameter(self, state: PyTree) -> str | None:
         """Returns the path of a parameter whose common model differs between nodes, if any."""
-        arrays = _floating(state)
+        arrays = _floating_leaves(state)
         copies = {name: _copies(name, arrays) for name in arrays if feedback.LOOK_AHEAD in name}
         if not copies:
             return None
@@ -88,7 +88,7 @@ class Watch:
             return jax.device_get(jax.jit(f, out_shardings=self._everywhere)(arrays))
 
 
-def _floating(state: PyTree) -> dict[str, jax.Array]:
+def _floating_leaves(state: PyTree) -> dict[str, jax.Array]:
     return {
         keystr(path): x
         for path, x in jax.tree.leaves_with_path(state)
@@ -106,7 +106,7 @@ def _copies(look_ahead: str, arrays: dict[str, jax.Array]) -> list[str]:
 
 def _like_parameters(state: PyTree) -> dict[str, jax.Array]:
     """Returns the arrays on devices that should be equal on all nodes, by their paths."""
-    arrays = _floating(state)
+    arrays = _floating_leaves(state)
     shapes = {x.shape for name, x in arrays.items() if feedback.ERRORS in name}
     # Matrices are preferred, because a node's own batch statistics have the shapes of biases.
     shapes = {shape for shape in shapes if len(shape[1:]) > 1} or shapes
@@ -137,10 +137,10 @@ def _sketch(x: jax.Array) -> tuple[jax.Array, jax.Array]:
         x = jax.device_put(x, jax.memory.Space.Device)
     x = x.astype(float)
     norm = jnp.sqrt((x**2 + 1e-6).sum(tuple(range(1, x.ndim))))  # Tiny entries may be all rounding.
-    return projected(x), norm
+    return project_down(x), norm
 
 
-def projected(x: jax.Array, size: int = 0) -> jax.Array:
+def project_down(x: jax.Array, size: int = 0) -> jax.Array:
     """Projects a stacked array's last axes away, down to a scalar or fewer than `size` numbers.
 
     The projection is linear and about preserves distances, so no node needs another's array.

@@ -15,7 +15,7 @@ from jax.typing import DTypeLike
 from jaxdec._typing import PyTree
 from jaxdec.gossip import permute, wire
 from jaxdec.gossip.packing import map_leaves
-from jaxdec.gossip.permute import Link
+from jaxdec.gossip.permute import PermuteLink
 from jaxdec.topology import Topology, blocks, functions
 from jaxdec.topology.core import MAX_MESSAGES
 
@@ -23,7 +23,12 @@ Formats = Callable[[DTypeLike], wire.Format]  # The wire format for a leaf of ea
 
 
 def neighbours(
-    tree: PyTree, key: jax.Array | None, links: list[Link], slots: int, formats: Formats, axis: str
+    tree: PyTree,
+    key: jax.Array | None,
+    links: list[PermuteLink],
+    slots: int,
+    formats: Formats,
+    axis: str,
 ) -> tuple[PyTree, jax.Array]:
     """Returns the neighbours' trees and their weights, padded to at least `slots` rows."""
     spare = max(0, slots - len(links))
@@ -42,7 +47,7 @@ def neighbours(
 def send(
     tree: PyTree,
     key: jax.Array | None,
-    links: list[Link],
+    links: list[PermuteLink],
     table: np.ndarray,
     formats: Formats,
     axis: str,
@@ -77,7 +82,7 @@ def check_rows(tree: PyTree, slots: int) -> None:
 
 
 def _row_from(
-    link: Link,
+    link: PermuteLink,
     rows: jax.Array,
     form: wire.Format,
     key: jax.Array | None,
@@ -101,7 +106,7 @@ def _row(x: jax.Array, index: jax.Array | tuple[jax.Array, ...]) -> jax.Array:
     return jnp.asarray(x).at[index].get(mode="promise_in_bounds")
 
 
-def _weight(link: Link) -> float | jax.Array:
+def _weight(link: PermuteLink) -> float | jax.Array:
     return link.mine if link.hears is None else jnp.where(link.hears, link.mine, 0)
 
 

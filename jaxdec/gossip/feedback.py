@@ -24,11 +24,11 @@ from jaxdec.xla import overlap, streams
 # Fields of the states in `algorithms`, for code that knows only the names of arrays.
 ERRORS, UNSENT, LOOK_AHEAD = "gradient_errors", "unsent_step", "look_ahead_step"
 
-_INT4 = rows.Rows(bits=4)
+_INT4 = rows.RowFormat(bits=4)
 _BUCKET = 2**23  # The entries per transfer. Each leaves as soon as its gradients are ready.
 
 
-class _Exchange(NamedTuple):
+class _AllReduceStages(NamedTuple):
     """What a device holds between the stages of an all-reduce."""
 
     share: jax.Array | None  # [1]; the factor on this node's gradients, if nodes have weights.
@@ -101,7 +101,7 @@ def _in_buckets(
 ) -> tuple[Arrays, Arrays]:
     if lax.axis_size(axes) == 1:
         return gradients, errors
-    share, wide = _share(axes, weight), list(map(_widened, gradients))
+    share, wide = _share(axes, weight), list(map(_widen, gradients))
     steps = [functools.partial(f, axes) for f in (_encode, _send, _average, _answer, _decode)]
     buckets = -(-sum(x.size for x in wide) // _BUCKET)
     means, lost = [], []
@@ -116,13 +116,13 @@ def _in_buckets(
 
 def _begin(
     axes: str | Axes, spare: Sequence[Axes], weight: jax.Array | None, *lists: Arrays
-) -> _Exchange:
+) -> _AllReduceStages:
     gradients, errors, _ = lists
     return _encode(axes, spare, _share(axes, weight), gradients, errors)
 
 
 def _finish(
-    axes: str | Axes, spare: Sequence[Axes], own: _Exchange, *lists: Arrays
+    axes: str | Axes, spare: Sequence[Axes], own: _AllReduceStages, *lists: Arrays
 ) -> tuple[Arrays, ...]:
     gradients, errors, after = lists
     own = own._replace(message=overlap.used_after(after, own.message))
@@ -136,7 +136,7 @@ def _share(axes: str | Axes, weight: jax.Array | None) -> jax.Array | None:
     return jnp.atleast_1d(lax.axis_size(axes) * weight / jnp.where(total == 0, 1, total))
 
 
-def _widened(x: jax.Array, share: jax.Array | None = None) -> jax.Array:
+def _widen(x: jax.Array, share: jax.Array | None = None) -> jax.Array:
     wide = x.astype(wire.sum_dtype(x.dtype))
     return wide if share is None else wide * share[0].astype(wide.dtype)
 
@@ -144,10 +144,10 @@ def _widened(x: jax.Array, share: jax.Array | None = None) -> jax.Array:
 def _in_units(agreed: jax.Array, x: jax.Array, error: jax.Array, n: int) -> jax.Array:
     """Returns the `n` rows that a node would like to send for the gradient `x`."""
     wanted = x + magnitudes.without_spike(agreed, error.astype(x.dtype), n)
-    return slices.sliced(wanted / magnitudes.units(agreed, x), n)
+    return slices.split_into_rows(wanted / magnitudes.units(agreed, x), n)
 
 
-def _decoded(messages: jax.Array, like: jax.Array, n: int) -> jax.Array:
+def _decode_rows(messages: jax.Array, like: jax.Array, n: int) -> jax.Array:
     """Decodes rows of an array `like`, of which each of `n` nodes averages one."""
     shape, dtype = (-(-like.size // n),), wire.sum_dtype(like.dtype)
     return jax.vmap(lambda message: _INT4.decode(message, shape, dtype))(messages)
@@ -159,48 +159,61 @@ def _encode(
     share: jax.Array | None,
     gradients: Arrays,
     errors: Arrays,
-) -> _Exchange:
-    n, wide = lax.axis_size(axes), [_widened(x, share) for x in gradients]
-    own = [magnitudes.described(x, e.astype(x.dtype)) for x, e in zip(wide, errors, strict=True)]
+) -> _AllReduceStages:
+    n, wide = lax.axis_size(axes), [_widen(x, share) for x in gradients]
+    own = [
+        magnitudes.encode_magnitudes(x, e.astype(x.dtype))
+        for x, e in zip(wide, errors, strict=True)
+    ]
     agreed = _maxima(own, spare, axes)
     sliced = (_in_units(*each, n) for each in zip(agreed, wide, errors, strict=True))
     # Without the barrier, XLA would encode again where a node decodes its own message.
-    sent = lax.optimization_barrier([slices.encoded(x, _INT4)[0] for x in sliced])
-    return _Exchange(share, agreed, sent, [], rows.packed(sent, spare))
+    sent = lax.optimization_barrier([slices.encode_rows(x, _INT4)[0] for x in sliced])
+    return _AllReduceStages(share, agreed, sent, [], rows.pack_messages(sent, spare))
 
 
-def _send(axes: str | Axes, spare: Sequence[Axes], own: _Exchange, *lists: Arrays) -> _Exchange:
+def _send(
+    axes: str | Axes, spare: Sequence[Axes], own: _AllReduceStages, *lists: Arrays
+) -> _AllReduceStages:
     del spare, lists
     return own._replace(message=_to_owners(axes, own.message))
 
 
-def _average(axes: str | Axes, spare: Sequence[Axes], own: _Exchange, *lists: Arrays) -> _Exchange:
+def _average(
+    axes: str | Axes, spare: Sequence[Axes], own: _AllReduceStages, *lists: Arrays
+) -> _AllReduceStages:
     """Averages row j of each array on node j."""
-    received = zip(rows.unpacked(own.message, own.sent, spare), lists[0], strict=True)
-    exact = [_decoded(*each, lax.axis_size(axes)).mean(0, keepdims=True) for each in received]
-    answers = [slices.encoded(x, _INT4)[0] for x in exact]
-    return own._replace(exact=exact, message=rows.packed(answers, spare))
+    received = zip(rows.unpack_messages(own.message, own.sent, spare), lists[0], strict=True)
+    exact = [_decode_rows(*each, lax.axis_size(axes)).mean(0, keepdims=True) for each in received]
+    answers = [slices.encode_rows(x, _INT4)[0] for x in exact]
+    return own._replace(exact=exact, message=rows.pack_messages(answers, spare))
 
 
-def _answer(axes: str | Axes, spare: Sequence[Axes], own: _Exchange, *lists: Arrays) -> _Exchange:
+def _answer(
+    axes: str | Axes, spare: Sequence[Axes], own: _AllReduceStages, *lists: Arrays
+) -> _AllReduceStages:
     del spare, lists
     return own._replace(message=_to_all(axes, own.message))
 
 
 def _decode(
-    axes: str | Axes, spare: Sequence[Axes], own: _Exchange, gradients: Arrays, errors: Arrays
+    axes: str | Axes,
+    spare: Sequence[Axes],
+    own: _AllReduceStages,
+    gradients: Arrays,
+    errors: Arrays,
 ) -> tuple[Arrays, Arrays]:
     """Returns for each array its rounded mean, and this node's error."""
     n = lax.axis_size(axes)
     is_own = (jnp.arange(n) == lax.axis_index(axes))[:, jnp.newaxis]
     means, lost = [], []
-    for i, answer in enumerate(rows.unpacked(own.message, own.sent, spare)):
-        x = _widened(gradients[i], own.share)
-        average, units = _decoded(answer, x, n), magnitudes.units(own.agreed[i], x)
-        error = _in_units(own.agreed[i], x, errors[i], n) - _decoded(own.sent[i], x, n)
+    for i, answer in enumerate(rows.unpack_messages(own.message, own.sent, spare)):
+        x = _widen(gradients[i], own.share)
+        average, units = _decode_rows(answer, x, n), magnitudes.units(own.agreed[i], x)
+        error = _in_units(own.agreed[i], x, errors[i], n) - _decode_rows(own.sent[i], x, n)
         error += jnp.where(is_own, n * (own.exact[i] - average), 0)
-        means.append((slices.joined(average, x) * units).astype(gradients[i].dtype))
-        lost.append(rows.as_bfloat16(slices.joined(error, x) * units))
+        means.append((slices.join_rows(average, x) * units).astype(gradients[i].dtype))
+        lost.append(rows.as_bfloat16(slices.join_rows(error, x) * units))
     return means, lost
 
 
@@ -224,4 +237,4 @@ def _maxima(vectors: Arrays, spare: Sequence[Axes], axes: str | Axes) -> Arrays:
         return _to_all(axes, _to_owners(axes, x).max(0, keepdims=True))
 
     sliced = [jnp.pad(x, (0, -x.size % n)).reshape(n, -1, 1) for x in vectors]
-    return list(map(slices.joined, rows.send_together(maximum, sliced, spare), vectors))
+    return list(map(slices.join_rows, rows.send_together(maximum, sliced, spare), vectors))

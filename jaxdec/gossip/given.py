@@ -14,7 +14,7 @@ from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import selection, wire
 from jaxdec.gossip.gossip import Gossip
-from jaxdec.gossip.permute import Link, difference, psum, sender
+from jaxdec.gossip.permute import PermuteLink, difference, psum, sender
 from jaxdec.topology import Topology, blocks, changing
 from jaxdec.topology.blocks import Edges
 
@@ -23,7 +23,7 @@ from jaxdec.topology.blocks import Edges
 UNROLLED = 8
 
 
-class Graph(NamedTuple):
+class EdgeArrays(NamedTuple):
     """The messages of one round, sorted by receiver and padded with edges of weight 0."""
 
     first: ArrayLike  # [nodes + 1]: the index of each node's first edge, and the number of edges.
@@ -32,7 +32,7 @@ class Graph(NamedTuple):
     weight: ArrayLike  # [capacity]
 
     @classmethod
-    def padded(cls, edges: Edges, n: int, capacity: int) -> "Graph":
+    def padded(cls, edges: Edges, n: int, capacity: int) -> "EdgeArrays":
         """Returns the arrays for `edges` between `n` nodes, with room for `capacity` edges."""
         padding = 0, capacity - len(edges.source)
         ends = (np.pad(x, padding, constant_values=n - 1).astype(np.int32) for x in edges[:2])
@@ -45,7 +45,7 @@ class Graph(NamedTuple):
         )
 
 
-def balanced(topology: Topology) -> Topology:
+def balance_by_mass(topology: Topology) -> Topology:
     """Returns the graph on which nodes with masses gossip in place of `topology`.
 
     Changing the weight of a link in only one direction would unbalance a doubly stochastic matrix.
@@ -55,7 +55,7 @@ def balanced(topology: Topology) -> Topology:
 
 
 @dataclasses.dataclass(frozen=True)
-class Given(Gossip):
+class DynamicGraphGossip(Gossip):
     """The gossip of one step, on a graph and with masses of the nodes that are traced arrays.
 
     With masses m, node i gives its neighbour j the weight W[i, j] min(1, m_j / m_i), and a global
@@ -79,19 +79,23 @@ class Given(Gossip):
         `topology` runs as `on(topology)` does.
     """
 
-    graph: Graph | None = None
+    graph: EdgeArrays | None = None
     degree: int = 0
     least: float = 1.0
     mass: jax.Array | None = None
     phase: int | jax.Array | None = 0
     rounds: tuple[int, ...] | None = None
-    periodic: Mapping[int, Graph] = dataclasses.field(default_factory=dict)
-    choose: Callable[["Given", int | jax.Array, int], "Given"] | None = None
+    periodic: Mapping[int, EdgeArrays] = dataclasses.field(default_factory=dict)
+    choose: Callable[["DynamicGraphGossip", int | jax.Array, int], "DynamicGraphGossip"] | None = (
+        None
+    )
     known: Topology | None = None
 
-    def _on(self, topology: Topology) -> "Given":
-        topology = topology if self.mass is None else balanced(topology)
-        return self._copy_as(Given, topology=topology, known=topology, mass=self.mass, phase=None)
+    def _on(self, topology: Topology) -> "DynamicGraphGossip":
+        topology = topology if self.mass is None else balance_by_mass(topology)
+        return self._copy_as(
+            DynamicGraphGossip, topology=topology, known=topology, mass=self.mass, phase=None
+        )
 
     def _surplus(self, phase: int) -> jax.Array:
         is_given = self.graph is not None and not self.topology.is_mean(phase)
@@ -127,7 +131,7 @@ class Given(Gossip):
             own = dataclasses.replace(self, graph=graph, phase=self.phase // every)
         return own if self.choose is None or phase is self.phase else self.choose(own, phase, every)
 
-    def _exchanges(self, phase: int) -> list[Link]:
+    def _exchanges(self, phase: int) -> list[PermuteLink]:
         me, is_mean = lax.axis_index(self.axis_name), self.topology.is_mean(phase)
         if self.graph is None or is_mean:
             links = super()._exchanges(phase)
@@ -137,11 +141,13 @@ class Given(Gossip):
             is_used = slots < first[me + 1]
             senders = jnp.where(is_used, source[slots], me)
             weights = jnp.where(is_used, weight[slots], 0)
-            links = [Link(j, self.least, w, None) for j, w in zip(senders, weights, strict=True)]
+            links = [
+                PermuteLink(j, self.least, w, None) for j, w in zip(senders, weights, strict=True)
+            ]
         if (mass := self.mass) is None:
             return links
 
-        def weighed(link: Link) -> Link:
+        def weighed(link: PermuteLink) -> PermuteLink:
             j = sender(link, self.axis_name)
             share = mass[j] / mass.mean() if is_mean else self._share(me, j)
             return link._replace(mine=link.mine * share)
@@ -164,12 +170,17 @@ class Given(Gossip):
         # For simulated nodes, a matrix product is faster than a sum of products.
         return jnp.tensordot(shares, lax.all_gather(x, self.axis_name), 1, precision="highest")
 
-    def links(self, phase: int) -> list[Link] | None:
+    def links(self, phase: int) -> list[PermuteLink] | None:
         is_scattered = self.graph is not None and self.degree > UNROLLED
         return [] if is_scattered and not self.topology.is_mean(phase) else super().links(phase)
 
     def _combine(
-        self, x: jax.Array, form: wire.Format, links: list[Link], key: jax.Array | None, lossy: bool
+        self,
+        x: jax.Array,
+        form: wire.Format,
+        links: list[PermuteLink],
+        key: jax.Array | None,
+        lossy: bool,
     ) -> tuple[jax.Array, jax.Array]:
         if links or self.graph is None:
             return super()._combine(x, form, links, key, lossy)

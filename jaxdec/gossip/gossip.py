@@ -18,7 +18,7 @@ from jax.typing import DTypeLike
 from jaxdec._typing import PyTree
 from jaxdec.gossip import edges, mixing, permute, selection, slices, stack_inspection, stages, wire
 from jaxdec.gossip.packing import by_shard, on_own_rows, pack, spare_axes
-from jaxdec.gossip.permute import Link, Links, axis_size, links_of, mixed_messages
+from jaxdec.gossip.permute import Links, PermuteLink, axis_size, links_of, mixed_messages
 from jaxdec.topology import Topology, blocks, consensus, functions
 from jaxdec.xla import streams
 
@@ -704,8 +704,8 @@ class Gossip:
     def links(self, phase: int) -> Links:
         """Returns whom each node receives from at step `phase`, and with which mixing weights.
 
-        The result has one `Link` for each `ppermute` call of that step. It is None if the step
-        averages over all nodes with an all-reduce.
+        The result has one `PermuteLink` for each `ppermute` call of that step. It is None if the
+        step averages over all nodes with an all-reduce.
         """
         return None if self.between.is_mean(phase) else self._exchanges(phase)
 
@@ -737,8 +737,8 @@ class Gossip:
         numbers = None if scalar is None else jnp.asarray(scalar)[jnp.newaxis]
         return stages.on_devices([*before, f], spare, numbers, lists, specs, mesh)
 
-    def _exchanges(self, phase: int) -> list[Link]:
-        """Like `links`, but also a global average has one `Link` per peer."""
+    def _exchanges(self, phase: int) -> list[PermuteLink]:
+        """Like `links`, but also a global average has one `PermuteLink` per peer."""
         if self.safeguards and functions.is_stand_in(self.topology):  # A run's own has none.
             raise ValueError(_NOT_THE_GRAPHS)
         return links_of(self.between.rounds[phase % self.between.period], self.axis_name)
@@ -747,7 +747,12 @@ class Gossip:
         return permute.psum(x, self.axis_name) / lax.axis_size(self.axis_name)
 
     def _combine(
-        self, x: jax.Array, form: wire.Format, links: list[Link], key: jax.Array | None, lossy: bool
+        self,
+        x: jax.Array,
+        form: wire.Format,
+        links: list[PermuteLink],
+        key: jax.Array | None,
+        lossy: bool,
     ) -> tuple[jax.Array, jax.Array]:
         return mixed_messages(
             x, form, links, key, self.axis_name, is_lossy=lossy, waits=self.parts > 1

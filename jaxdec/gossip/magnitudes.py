@@ -35,7 +35,7 @@ def _counts(shape: tuple[int, ...]) -> tuple[int, int]:
     return shape[-1], rows if shape[-1] < _NARROW else 0
 
 
-def described(gradient: jax.Array, error: jax.Array) -> jax.Array:
+def encode_magnitudes(gradient: jax.Array, error: jax.Array) -> jax.Array:
     """Returns this node's `size(gradient.shape)` bytes."""
     bits = lax.bitcast_convert_type(abs(gradient).max().astype(jnp.float32), jnp.uint32)
     exponent = (bits >> 23).astype(jnp.uint8)[jnp.newaxis]
@@ -49,13 +49,13 @@ def described(gradient: jax.Array, error: jax.Array) -> jax.Array:
 
 def _of_columns(sizes: jax.Array) -> jax.Array:
     # The peaks keep a unit from creating an outlier. Alone, they would follow a single huge row.
-    peaks, shares = sizes.max(0), _divided(sizes, sizes.sum(1, keepdims=True)).sum(0)
-    relative = jnp.maximum(_divided(peaks, peaks.max()), _divided(shares, shares.max()))
+    peaks, shares = sizes.max(0), _safe_divide(sizes, sizes.sum(1, keepdims=True)).sum(0)
+    relative = jnp.maximum(_safe_divide(peaks, peaks.max()), _safe_divide(shares, shares.max()))
     rounded = jnp.maximum(relative, float(jnp.finfo(_UNIT).tiny)).astype(_UNIT)
     return lax.bitcast_convert_type(rounded, jnp.uint8)
 
 
-def _divided(x: jax.Array, y: jax.Array) -> jax.Array:
+def _safe_divide(x: jax.Array, y: jax.Array) -> jax.Array:
     """Returns x / y for 0 ≤ x ≤ y, or 0 where y is zero or not finite."""
     is_usable = (y > 0) & jnp.isfinite(y)
     return jnp.where(is_usable, x, 0) / jnp.where(is_usable, y, 1)

@@ -28,7 +28,7 @@ SLOW = 0.98  # Above this spectral radius, rounding to 2 bits can keep the nodes
 _MARGIN = 1e-6  # The error of a computed radius.
 
 
-def first(params: PyTree) -> PyTree:
+def initial_velocity(params: PyTree) -> PyTree:
     """Returns the velocity for the start of a run."""
     return optax.tree.zeros_like(params, jnp.bfloat16)
 

@@ -127,7 +127,7 @@ def psum(x: jax.Array, axes: str | tuple[str, ...]) -> jax.Array:
     return in_shares(lambda share: lax.psum(share, axes), x)
 
 
-class Link(NamedTuple):
+class PermuteLink(NamedTuple):
     """The senders and mixing weights of one `ppermute` in a gossip round.
 
     Attributes:
@@ -144,10 +144,10 @@ class Link(NamedTuple):
     hears: jax.Array | None
 
 
-Links = list[Link] | None  # The exchanges of a round. None stands for a global average.
+Links = list[PermuteLink] | None  # The exchanges of a round. None stands for a global average.
 
 
-def links_of(exchanges: Round, axis_name: str) -> list[Link]:
+def links_of(exchanges: Round, axis_name: str) -> list[PermuteLink]:
     """Returns the senders and this node's mixing weight for each `ppermute` of a gossip step.
 
     `exchanges` holds one pair (senders, weights of all nodes) per `ppermute`.
@@ -159,18 +159,18 @@ def links_of(exchanges: Round, axis_name: str) -> list[Link]:
             if isinstance(weight, tuple)
             else weight
         )
-        found.append(Link(source, weight, mine, receives(source, axis_name)))
+        found.append(PermuteLink(source, weight, mine, receives(source, axis_name)))
     return found
 
 
-def sender(link: Link, axis_name: str) -> jax.Array:
+def sender(link: PermuteLink, axis_name: str) -> jax.Array:
     """Returns the index of this node's sender in `link`, or its own if it has none."""
     if isinstance(link.source, jax.Array):
         return link.source
     return select_for_node(np.array(link.source, np.int32), axis_name)
 
 
-def receive(x: jax.Array, link: Link, axis_name: str) -> jax.Array:
+def receive(x: jax.Array, link: PermuteLink, axis_name: str) -> jax.Array:
     """Returns the value of `x` on this node's sender in `link`, or its own if it has none."""
     return select_received(send_and_receive(x, link.source, axis_name), x, link.hears)
 
@@ -178,7 +178,7 @@ def receive(x: jax.Array, link: Link, axis_name: str) -> jax.Array:
 def mixed_messages(
     x: jax.Array,
     form: Format,
-    links: Sequence[Link],
+    links: Sequence[PermuteLink],
     key: jax.Array | None,
     axis_name: str,
     *,

@@ -8,7 +8,7 @@ from jaxdec.gossip.gossip import Gossip, PyTree
 
 
 @dataclasses.dataclass(frozen=True)
-class Delivered(Gossip):
+class PrecomputedGossip(Gossip):
     """A stand-in for `Gossip` that returns a precomputed result instead of communicating.
 
     Every call returns the attribute `delta`: the change that averaging with the neighbours makes to

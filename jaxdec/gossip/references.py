@@ -31,7 +31,7 @@ from jaxdec.topology.core import GIVEN_TOLERANCE, Exchange, Topology
 from jaxdec.xla import overlap, streams
 
 
-class Link(NamedTuple):
+class ReferenceLink(NamedTuple):
     """One `ppermute` of a round."""
 
     exchange: Exchange  # Each node's sender and weight. An idle node is its own sender.
@@ -39,15 +39,17 @@ class Link(NamedTuple):
     reply: np.ndarray  # For each node, the link on which it hears from the one it sends to here.
 
 
-class Plan(NamedTuple):
+class ReferencePlan(NamedTuple):
     """How the rounds of a topology use the references."""
 
     slots: int  # The number of references that each node holds.
-    rounds: dict[int, list[Link]]  # By phase. A periodic global average is exact, and is left out.
+    rounds: dict[
+        int, list[ReferenceLink]
+    ]  # By phase. A periodic global average is exact, and is left out.
 
 
 @functools.lru_cache(maxsize=16)
-def plan(topology: Topology) -> Plan:
+def plan(topology: Topology) -> ReferencePlan:
     """Gives each node one reference per distinct neighbour, in the order in which it meets them.
 
     Raises:
@@ -60,13 +62,13 @@ def plan(topology: Topology) -> Plan:
     slots: list[dict[int, int]] = [{} for _ in range(topology.n)]
     phases = [t for t in topology.distinct_phases if not is_exact(topology, t)]
     rounds = {phase: _links(topology, phase, slots) for phase in phases}
-    return Plan(max(map(len, slots)), rounds)
+    return ReferencePlan(max(map(len, slots)), rounds)
 
 
-def _links(topology: Topology, phase: int, slots: list[dict[int, int]]) -> list[Link]:
+def _links(topology: Topology, phase: int, slots: list[dict[int, int]]) -> list[ReferenceLink]:
     """Returns the links of a round, and adds new neighbours to each node's `slots`."""
     n = topology.n
-    links: list[Link] = []
+    links: list[ReferenceLink] = []
     heard_on: dict[tuple[int, int], int] = {}
     weights: dict[tuple[int, int], float] = {}
     for exchange in topology.rounds[phase]:
@@ -76,7 +78,7 @@ def _links(topology: Topology, phase: int, slots: list[dict[int, int]]) -> list[
         if source == tuple(range(n)):
             continue
         slot, reply = np.full(n, -1, np.int32), np.full(n, index, np.int32)
-        links.append(Link(exchange._replace(source=source), slot, reply))
+        links.append(ReferenceLink(exchange._replace(source=source), slot, reply))
         for i, j in enumerate(source):
             if i != j:
                 slot[i] = slots[i].setdefault(j, len(slots[i]))
@@ -105,14 +107,15 @@ def check(gossip: Gossip) -> None:
     plan(gossip.topology)
 
 
-def first(gossip: Gossip, params: PyTree) -> tuple[PyTree, ...]:
+def initial_references(gossip: Gossip, params: PyTree) -> tuple[PyTree, ...]:
     """Returns the references for the start of a run, which are all the mean model in bfloat16.
 
     Outside a `vmap` or `shard_map` over the nodes, `params` counts as the model of every node.
 
     >>> import jaxdec
     >>> gossip = jaxdec.Gossip(jaxdec.topology.ring(3), wire_dtype="int2")
-    >>> [r.tolist() for r in jax.vmap(lambda x: first(gossip, x))(jnp.array([0.0, 3.0, 6.0]))]
+    >>> initialize = jax.vmap(lambda x: initial_references(gossip, x))
+    >>> [r.tolist() for r in initialize(jnp.array([0.0, 3.0, 6.0]))]
     [[3.0, 3.0, 3.0], [3.0, 3.0, 3.0]]
     """
     check_floating(params)
@@ -152,14 +155,14 @@ def exchange(
     Args:
       gossip: The gossip operator, whose `wire_dtype` is "int2" or "int4".
       tree: This node's pytree of floating-point arrays.
-      references: The result of `first`, or of the previous call.
+      references: The result of `initial_references`, or of the previous call.
       phase: The step number, which selects the topology's mixing matrix.
       after: A tree like `tree`, such as its gradient. The transfer overlaps with its computation.
 
     Examples:
       >>> import jaxdec
       >>> gossip = jaxdec.Gossip(jaxdec.topology.complete(2), wire_dtype="int2")
-      >>> mix = lambda x: x + exchange(gossip, x, first(gossip, x), phase=0)[0]
+      >>> mix = lambda x: x + exchange(gossip, x, initial_references(gossip, x), phase=0)[0]
       >>> jax.vmap(mix, axis_name="node")(jnp.array([99.0, 101.0])).tolist()
       [100.0, 100.0]
     """
@@ -176,7 +179,7 @@ def exchange(
         delta, _, *moved = rows.on_shards(
             gossip,
             stages.combine,
-            _unchanged,
+            _empty_round,
             None,
             *(tree, after, *references),
             before=[stages.encode, stages.send] if stages.links else [],
@@ -198,9 +201,9 @@ def is_exact(topology: Topology, phase: int) -> bool:
     return topology.is_mean(phase) and len(topology.means) < topology.period
 
 
-def _form(gossip: Gossip) -> rows.Rows:
+def _form(gossip: Gossip) -> rows.RowFormat:
     assert gossip.few_bits is not None
-    return rows.Rows(gossip.few_bits)
+    return rows.RowFormat(gossip.few_bits)
 
 
 _Messages = tuple[Arrays, jax.Array]  # Each array's message for each link, and a device's transfer.
@@ -210,22 +213,22 @@ _Messages = tuple[Arrays, jax.Array]  # Each array's message for each link, and 
 class _Stages:
     """The `stages` of `exchange` on one device. `xla.early_send` puts barriers between them."""
 
-    links: Sequence[Link]
-    form: rows.Rows
+    links: Sequence[ReferenceLink]
+    form: rows.RowFormat
     axis_name: str
 
     def encode(
         self, spare: Sequence[Axes], _: None, arrays: Arrays, after: Arrays, *references: Arrays
     ) -> _Messages:
         del after
-        choices = [_Choice(link.slot, self.axis_name) for link in self.links]
+        choices = [_NodeIndex(link.slot, self.axis_name) for link in self.links]
         sent = []
         for x, *held in zip(arrays, *references, strict=True):
             differences = [_wide(x, x) - _wide(choice.among(held), x) for choice in choices]
             sent.append(jnp.stack([self.form.encode(each)[0] for each in differences]))
         # Without the barrier, XLA would encode again wherever a node decodes its own message.
         sent = lax.optimization_barrier(sent)
-        return sent, rows.packed(sent, spare)
+        return sent, rows.pack_messages(sent, spare)
 
     def send(self, spare: Sequence[Axes], messages: _Messages, *lists: Arrays) -> _Messages:
         del spare, lists
@@ -234,7 +237,7 @@ class _Stages:
         def transfers() -> jax.Array:
             arrived = []
             for link, sender, own in zip(self.links, self._senders(), packed, strict=True):
-                reply = _Choice(link.reply, self.axis_name).among(packed)
+                reply = _NodeIndex(link.reply, self.axis_name).among(packed)
                 theirs = permute.send_and_receive(reply, sender.source, self.axis_name)
                 arrived.append(permute.select_received(theirs, own, sender.hears))
             return jnp.stack(arrived)
@@ -250,12 +253,12 @@ class _Stages:
         *references: Arrays,
     ) -> tuple[Arrays, ...]:
         if not self.links:
-            return _unchanged(arrays, after, *references)
+            return _empty_round(arrays, after, *references)
         sent, arrived = messages
-        received = rows.unpacked(overlap.used_after(after, arrived), sent, spare)
+        received = rows.unpack_messages(overlap.used_after(after, arrived), sent, spare)
         if any(spare):  # A node's GPUs may have encoded differently, and each has sent a share.
             sent = rows.send_together(lambda own: own, sent, spare)
-        choices = [_Choice(link.slot, self.axis_name) for link in self.links]
+        choices = [_NodeIndex(link.slot, self.axis_name) for link in self.links]
         senders, results = self._senders(), []
         for i, (x, *before) in enumerate(zip(arrays, *references, strict=True)):
             terms, held, dtype = [], before, wire.sum_dtype(x.dtype)
@@ -267,16 +270,16 @@ class _Stages:
             results.append((sum(terms[1:], terms[0]).astype(x.dtype), after[i], *held))
         return tuple(map(list, zip(*results, strict=True)))
 
-    def _senders(self) -> list[permute.Link]:
+    def _senders(self) -> list[permute.PermuteLink]:
         return permute.links_of(tuple(link.exchange for link in self.links), self.axis_name)
 
 
-def _unchanged(arrays: Arrays, *others: Arrays) -> tuple[Arrays, ...]:
+def _empty_round(arrays: Arrays, *others: Arrays) -> tuple[Arrays, ...]:
     """Returns what `_Stages.combine` does for a round in which nothing is sent."""
     return [jnp.zeros_like(x) for x in arrays], *others
 
 
-class _Choice:
+class _NodeIndex:
     """An index that may differ between nodes. If it does not, it costs nothing at run time."""
 
     def __init__(self, indices: np.ndarray, axis_name: str):

@@ -28,7 +28,7 @@ Axes = tuple[str, ...]
 
 
 @dataclasses.dataclass(frozen=True)
-class Rows:
+class RowFormat:
     """A wire format whose message has one row of bytes for every 256 entries.
 
     With 2 bits, an entry is a sign and one of its row's two magnitudes, as in `wire.Int2`. With 4
@@ -38,7 +38,7 @@ class Rows:
     Magnitudes and scales are bfloat16. Decoding is therefore exact, and gives the same bits on all
     nodes however the compiler fuses it.
 
-    >>> message, decode = Rows(bits=4).encode(jnp.array([-7.0, 0.4, 2.6]), None)
+    >>> message, decode = RowFormat(bits=4).encode(jnp.array([-7.0, 0.4, 2.6]), None)
     >>> message.shape, decode(message).tolist()
     ((1, 130), [-7.0, 0.0, 3.0])
     """
@@ -135,17 +135,17 @@ def send_together(
       spare: For each message, the manual mesh axes along which the devices of a node all hold it.
         Each of them sends a share of the rows, and they gather what arrives.
     """
-    return unpacked(send(packed(messages, spare)), messages, spare)
+    return unpack_messages(send(pack_messages(messages, spare)), messages, spare)
 
 
-def packed(messages: Arrays, spare: Sequence[Axes]) -> jax.Array:
+def pack_messages(messages: Arrays, spare: Sequence[Axes]) -> jax.Array:
     """Returns what this device sends in `send_together`."""
     groups = _groups(spare).items()
     return _joined([_share(_joined([messages[i] for i in group]), axes) for axes, group in groups])
 
 
-def unpacked(arrived: jax.Array, likes: Arrays, spare: Sequence[Axes]) -> Arrays:
-    """Undoes `packed`, for messages with as many rows as `likes`."""
+def unpack_messages(arrived: jax.Array, likes: Arrays, spare: Sequence[Axes]) -> Arrays:
+    """Undoes `pack_messages`, for messages with as many rows as `likes`."""
     groups = _groups(spare)
     rows = {axes: [likes[i].shape[1] for i in group] for axes, group in groups.items()}
     shares = _split(arrived, [-(-sum(rows[axes]) // lax.axis_size(axes)) for axes in groups])

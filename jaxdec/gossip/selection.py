@@ -17,7 +17,7 @@ from jaxdec.topology import Topology
 from jaxdec.xla.jaxprs import walk
 
 
-class Options(Protocol):
+class SelectionOptions(Protocol):
     """The members of `Gossip` that say how a round may be selected."""
 
     @property
@@ -33,7 +33,7 @@ class Options(Protocol):
 
 
 def periodic(
-    gossip: Options,
+    gossip: SelectionOptions,
     exchange: Callable[[PyTree], PyTree],
     every: int,
     tree: PyTree,
@@ -57,7 +57,7 @@ def periods(jaxpr: core.Jaxpr) -> list[int]:
 
 
 def switch(
-    gossip: Options,
+    gossip: SelectionOptions,
     round_: Callable[..., PyTree],
     rounds: Sequence[int],
     phase: int | jax.Array,
@@ -72,7 +72,7 @@ def switch(
 
 
 def _branch(
-    gossip: Options,
+    gossip: SelectionOptions,
     choose: Callable[[int | jax.Array], jax.Array],
     phase: int | jax.Array,
     branches: Sequence[Callable[..., PyTree]],

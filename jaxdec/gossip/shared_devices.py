@@ -23,7 +23,7 @@ Sources = tuple[tuple[int, ...], ...]  # For each exchange, the sender of each n
 current_mesh = jax.make_user_context(None)
 
 
-class Transfer(NamedTuple):
+class DevicePermute(NamedTuple):
     """One `ppermute` between devices."""
 
     pairs: list[tuple[int, int]]  # The sending and the receiving devices.
@@ -31,7 +31,7 @@ class Transfer(NamedTuple):
 
 
 @functools.lru_cache(maxsize=64)
-def plan(sources: Sources, devices: int) -> tuple[list[Transfer], np.ndarray]:
+def plan(sources: Sources, devices: int) -> tuple[list[DevicePermute], np.ndarray]:
     """Returns the transfers of some exchanges, and where each node then finds its messages.
 
     The second result has the shape [devices, exchanges, nodes per device]. It indexes a device's
@@ -58,7 +58,7 @@ def plan(sources: Sources, devices: int) -> tuple[list[Transfer], np.ndarray]:
             sent = np.zeros((devices, end - start), np.int32)
             for sender, receiver in pairs:
                 sent[sender] = wanted[receiver][start:end]
-            transfers.append(Transfer(pairs, sent))
+            transfers.append(DevicePermute(pairs, sent))
         held += max(map(len, wanted))
     return transfers, places.astype(np.int32)
 

@@ -34,13 +34,13 @@ def delta(x: jax.Array, form: wire.Format, key: jax.Array | None, axis_name: str
     answers, which preserves the mean over nodes.
     """
     n, me = lax.axis_size(axis_name), lax.axis_index(axis_name)
-    messages, decode = encoded(sliced(x, n), form, key, 0)
+    messages, decode = encode_rows(split_into_rows(x, n), form, key, 0)
     received = decode(_all_to_all(messages, axis_name))
     received = received - received[me, jnp.newaxis]  # Equal replicas then get exact zeros.
-    answers, decode = encoded(received.mean(0, keepdims=True) - received, form, key, 1)
+    answers, decode = encode_rows(received.mean(0, keepdims=True) - received, form, key, 1)
     is_own = (jnp.arange(n) == me)[:, jnp.newaxis]
     own = -jnp.where(is_own, 0, decode(answers)).sum(0, keepdims=True)
-    return joined(jnp.where(is_own, own, decode(_all_to_all(answers, axis_name))), x)
+    return join_rows(jnp.where(is_own, own, decode(_all_to_all(answers, axis_name))), x)
 
 
 def mean(
@@ -52,27 +52,27 @@ def mean(
     """
     n, me = lax.axis_size(axis_name), lax.axis_index(axis_name)
     key = None if key is None else jax.random.fold_in(key, me)
-    rows = sliced(x, n)
-    messages, decode = encoded(rows, form, key, 0)
+    rows = split_into_rows(x, n)
+    messages, decode = encode_rows(rows, form, key, 0)
     exact = decode(_all_to_all(messages, axis_name)).mean(0, keepdims=True)
-    answer, _ = encoded(exact, form, key, 1)
+    answer, _ = encode_rows(exact, form, key, 1)
     means = decode(_all_to_all(jnp.repeat(answer, n, axis=0), axis_name))
     error = (rows - decode(messages)).at[me].add(n * (exact[0] - means[me]))
-    return joined(means, x), joined(error, x)
+    return join_rows(means, x), join_rows(error, x)
 
 
-def sliced(x: jax.Array, n: int) -> jax.Array:
+def split_into_rows(x: jax.Array, n: int) -> jax.Array:
     """Returns `x` in float32 or wider, as `n` rows that are padded with zeros."""
     flat = x.astype(wire.sum_dtype(x.dtype)).reshape(-1)
     return jnp.pad(flat, (0, -x.size % n)).reshape(n, -1)
 
 
-def joined(rows: jax.Array, like: jax.Array) -> jax.Array:
-    """Undoes `sliced(like, n)`."""
+def join_rows(rows: jax.Array, like: jax.Array) -> jax.Array:
+    """Undoes `split_into_rows(like, n)`."""
     return rows.reshape(-1)[: like.size].reshape(like.shape)
 
 
-def encoded(
+def encode_rows(
     rows: jax.Array, form: wire.Format, key: jax.Array | None = None, hop: int = 0
 ) -> tuple[jax.Array, wire.Decode]:
     """Encodes each row as a message, and returns a function that decodes rows of messages."""

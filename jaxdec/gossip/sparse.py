@@ -36,7 +36,7 @@ NEGATIVE, HIGH = CHUNK, 2 * CHUNK  # The two bits of an entry's code above its p
 MAX_PASSES, ROWS = 32, 16  # A pass over an array takes `ROWS` chunks, or more if it is large.
 
 
-class _Layout(NamedTuple):
+class _ChunkLayout(NamedTuple):
     """How one array is divided into chunks."""
 
     chunks: int
@@ -50,7 +50,7 @@ class _Layout(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True)
-class Codec:
+class SparseCodec:
     """Packs the largest entries of a pytree into bytes, and averages such messages.
 
     Of each chunk of up to 4096 entries, those of largest magnitude are kept. A kept entry is *high*
@@ -70,7 +70,7 @@ class Codec:
     Examples:
       >>> import jax.numpy as jnp
       >>> from jaxdec.gossip.sparse import Codec
-      >>> codec, x = Codec(keep=0.5), jnp.array([1.0, -2.0, 0.0, 9.0, 4.0, 0.5])
+      >>> codec, x = SparseCodec(keep=0.5), jnp.array([1.0, -2.0, 0.0, 9.0, 4.0, 0.5])
       >>> message, rest = codec.encode(x)
       >>> message.nbytes, rest.tolist()
       (14, [1.0, 1.0, 0.0, 0.0, 1.0, 0.5])
@@ -126,7 +126,7 @@ class Codec:
           ValueError: If there is no message, or one has the wrong size or dtype.
         """
         layouts, (leaves, structure) = self._layouts(tree), jax.tree.flatten(tree)
-        stacked = _stacked(messages, self.message_bytes(tree))
+        stacked = _stack_messages(messages, self.message_bytes(tree))
         ends = list(itertools.accumulate(each.chunks * each.chunk_bytes for each in layouts))
         pieces = jnp.split(stacked, ends[:-1], axis=1)
         add = functools.partial(_add_to_array, scale=scale, weights=weights)
@@ -142,17 +142,17 @@ class Codec:
                 return False
         return True
 
-    def _layouts(self, like: PyTree) -> list[_Layout]:
+    def _layouts(self, like: PyTree) -> list[_ChunkLayout]:
         layouts = []
         for x in jax.tree.leaves(like):
             chunks = -(-x.size // CHUNK)
             length = -(-x.size // max(chunks, 1))
             kept = max(1, round(self.keep * length))
-            layouts.append(_Layout(chunks, length, kept, wire.sum_dtype(x.dtype)))
+            layouts.append(_ChunkLayout(chunks, length, kept, wire.sum_dtype(x.dtype)))
         return layouts
 
 
-def _stacked(messages: jax.Array | Sequence[Any], size: int) -> jax.Array:
+def _stack_messages(messages: jax.Array | Sequence[Any], size: int) -> jax.Array:
     """Checks that there are messages and that each has `size` bytes, and returns them as rows."""
     if not len(messages):
         raise ValueError("messages is empty; pass at least one message")
@@ -171,7 +171,7 @@ def _stacked(messages: jax.Array | Sequence[Any], size: int) -> jax.Array:
 
 
 @functools.partial(jax.jit, static_argnums=1)
-def _encode_array(x: jax.Array, layout: _Layout) -> tuple[jax.Array, jax.Array]:
+def _encode_array(x: jax.Array, layout: _ChunkLayout) -> tuple[jax.Array, jax.Array]:
     x = x.astype(layout.dtype)
     if not x.size:
         return jnp.zeros(0, jnp.uint8), x
@@ -186,7 +186,7 @@ def _encode_array(x: jax.Array, layout: _Layout) -> tuple[jax.Array, jax.Array]:
 
 @functools.partial(jax.jit, static_argnums=1)
 def _add_to_array(
-    x: jax.Array, layout: _Layout, messages: jax.Array, scale: Any, weights: Any
+    x: jax.Array, layout: _ChunkLayout, messages: jax.Array, scale: Any, weights: Any
 ) -> jax.Array:
     if not x.size:
         return x
@@ -218,7 +218,7 @@ def _encode_chunk(x: jax.Array, kept: int) -> tuple[jax.Array, jax.Array]:
     return x.at[positions].add(-values, mode="drop"), message
 
 
-def _mean_chunk(messages: jax.Array, layout: _Layout, weights: ArrayLike | None) -> jax.Array:
+def _mean_chunk(messages: jax.Array, layout: _ChunkLayout, weights: ArrayLike | None) -> jax.Array:
     """Averages one chunk, given its bytes in each message."""
 
     def add(sums: tuple[jax.Array, jax.Array], row: Any) -> tuple[Any, None]:
@@ -259,7 +259,10 @@ def _unpack(packed: jax.Array, count: int) -> jax.Array:
 
 
 def _update_chunks(
-    f: Callable[..., tuple[jax.Array, jax.Array]], x: jax.Array, packed: jax.Array, layout: _Layout
+    f: Callable[..., tuple[jax.Array, jax.Array]],
+    x: jax.Array,
+    packed: jax.Array,
+    layout: _ChunkLayout,
 ) -> tuple[jax.Array, jax.Array]:
     """Replaces chunk i of `x` and row i of `packed` by `f` of both.
 

@@ -27,7 +27,7 @@ Kind = Literal["plain", "references", "all-reduce"]
 
 
 @dataclasses.dataclass(eq=False)
-class Round:
+class RoundContext:
     """What the step that is being traced shares with the gossip of its optimizer."""
 
     phase: int | None  # None in a step that sends nothing.
@@ -66,7 +66,7 @@ def refuse(what: str, *args: Any, **kwargs: Any) -> NoReturn:
 
 @jax.tree_util.register_static
 @dataclasses.dataclass(frozen=True)
-class Stacked(Gossip):
+class NodesGossip(Gossip):
     """The `Gossip` of a step from `Nodes.jit`, which supplies the round and the PRNG key."""
 
     mesh: Mesh = dataclasses.field(kw_only=True)
@@ -89,12 +89,12 @@ class Stacked(Gossip):
     @property
     def phase(self) -> int:
         """The first step with the mixing matrix of the step that is being traced."""
-        return _round().phase or 0
+        return _round_context().phase or 0
 
     @property
     def is_idle(self) -> bool:
         """Whether the step that is being traced sends nothing."""
-        return _round().phase is None
+        return _round_context().phase is None
 
     def __call__(
         self,
@@ -110,7 +110,7 @@ class Stacked(Gossip):
             return super().__call__(tree, phase)  # An error, or a call by `inject_hyperparams`.
         if every != 1:
             refuse(f"gossip(..., {every=})")
-        round_ = _round()
+        round_ = _round_context()
         round_.note(leaves)
         step_check.mark_sent(leaves)
         if round_.phase is None:
@@ -133,7 +133,7 @@ class Stacked(Gossip):
         return jax.tree.unflatten(structure, exchange(leaves, round_.key))
 
     def _of_optimizer(
-        self, round_: Round, rows: int, sent: Arrays, key: jax.Array | None
+        self, round_: RoundContext, rows: int, sent: Arrays, key: jax.Array | None
     ) -> Arrays:
         assert round_.phase is not None
         if (specs := self._specs(round_, rows, sent)) is None:
@@ -141,7 +141,7 @@ class Stacked(Gossip):
             return _within_shard_map(on_device)(sent, key)
         return self.deltas(round_.phase, sent, specs, key)
 
-    def _specs(self, round_: Round, rows: int, arrays: Arrays) -> list[PartitionSpec] | None:
+    def _specs(self, round_: RoundContext, rows: int, arrays: Arrays) -> list[PartitionSpec] | None:
         """Returns the shardings of stacked arrays, or None if the step is a `shard_map`."""
         manual = jax.sharding.get_abstract_mesh().manual_axes
         if rows != (1 if "node" in manual else self.topology.n):
@@ -159,10 +159,10 @@ class Stacked(Gossip):
     def begin_all_reduce(self) -> None:
         """Records that the step averages gradients, and checks that no node can skip that."""
         stack_inspection.check_none_skips((), all_reduces=True)
-        _round().kind = "all-reduce"
+        _round_context().kind = "all-reduce"
 
     def _check_phase(self, phase: int | jax.Array | None) -> None:
-        ours = _round().phase
+        ours = _round_context().phase
         if isinstance(phase, int) and ours not in (None, self.topology.phase(phase)):
             refuse(f"gossip(..., {phase=}) in the round of phase={ours}")
 
@@ -175,7 +175,7 @@ class Stacked(Gossip):
         self, round_: Callable[..., PyTree], phase: int | jax.Array, *operands: PyTree
     ) -> PyTree:
         self._check_phase(phase)
-        _round().kind = "references"  # Plain calls do not come here.
+        _round_context().kind = "references"  # Plain calls do not come here.
         return round_(self.phase, *operands)
 
     def map_shards(
@@ -188,7 +188,7 @@ class Stacked(Gossip):
         before: Sequence[stages.Stage] = (),
     ) -> Sequence[Arrays]:
         del specs
-        round_ = _round()
+        round_ = _round_context()
         round_.note(lists[0])
         if round_.phase is None:
             return alone(*lists)
@@ -269,7 +269,7 @@ def _within_shard_map(f: Callable[..., Any]) -> Callable[..., Any]:
     return jax.shard_map(f, out_specs=jax.P("node"), axis_names={"node"})
 
 
-def _round() -> Round:
+def _round_context() -> RoundContext:
     if current_round.value is None:
         raise ValueError("nodes.gossip was called outside a step; compile the step with nodes.jit")
     return current_round.value

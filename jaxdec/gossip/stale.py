@@ -43,7 +43,7 @@ def are_stale(params: Arrays, references: Arrays) -> bool:
 def _are_far(params: Arrays, held: Arrays) -> jax.Array:
     fetched = jax.device_put((params, held), jax.memory.Space.Device)
     params, held = optax.tree.cast(wire.without_infinities(fetched), jnp.float32)
-    sketches = [drift.projected(x, _SKETCH) for x in params]
+    sketches = [drift.project_down(x, _SKETCH) for x in params]
     spread = optax.tree.norm([x - x.mean(0, keepdims=True) for x in sketches])
     gap = optax.tree.norm(optax.tree.sub(params, held))
     return gap > _FARTHER * spread + _ROUNDING * optax.tree.norm(params)

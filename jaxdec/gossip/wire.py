@@ -280,7 +280,7 @@ class TopK:
 
         def decode(message: jax.Array) -> jax.Array:
             values, indices = jnp.split(message, [k * x.dtype.itemsize])
-            return _scattered(from_bytes(values, x.dtype), from_bytes(indices, jnp.int32), x)
+            return _scatter_to_dense(from_bytes(values, x.dtype), from_bytes(indices, jnp.int32), x)
 
         return jnp.concatenate([to_bytes(values), to_bytes(indices.astype(jnp.int32))]), decode
 
@@ -308,7 +308,7 @@ class RandomK:
     def encode(self, x: jax.Array, key: jax.Array | None) -> tuple[jax.Array, Decode]:
         assert key is not None
         indices = jax.random.choice(key, x.size, (_num_kept(self.keep, x),), replace=False)
-        return x.reshape(-1)[indices], lambda message: _scattered(message, indices, x)
+        return x.reshape(-1)[indices], lambda message: _scatter_to_dense(message, indices, x)
 
 
 def wire_format(dtype: DTypeLike) -> WireFormat:
@@ -455,7 +455,7 @@ def _num_kept(keep: float, x: jax.Array) -> int:
     return max(1, round(keep * x.size))
 
 
-def _scattered(values: jax.Array, indices: jax.Array, x: jax.Array) -> jax.Array:
+def _scatter_to_dense(values: jax.Array, indices: jax.Array, x: jax.Array) -> jax.Array:
     """Returns an array of the shape of `x`, with `values` at flat `indices` and zeros elsewhere."""
     return jnp.zeros(x.size, sum_dtype(x.dtype)).at[indices].set(rounded(values)).reshape(x.shape)
 

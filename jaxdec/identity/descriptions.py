@@ -4,7 +4,7 @@ Only the values on which the results depend count, so names, `jax.jit`, `jax.che
 `jax.debug.print` do not. A constant may come from private data, so none is stored as it is.
 
 >>> def described(f):
-...     graph = Graph()
+...     graph = ValueGraph()
 ...     return graph.describe(graph.add(jax.make_jaxpr(f)(1.0)))
 >>> half = described(lambda x: x * 0.5)
 >>> change(half, described(jax.jit(lambda x: (jnp.sin(x), x * 0.5)[1]))) is None
@@ -29,8 +29,8 @@ from jaxdec._arrays import is_key
 from jaxdec.data import digests
 from jaxdec.xla import internals
 
-# The result of `Graph.describe`. If it has the key "unknown", some or all of the code could not be
-# described, for the reason that this entry gives.
+# The result of `ValueGraph.describe`. If it has the key "unknown", some or all of the code could
+# not be described, for the reason that this entry gives.
 Description = dict[str, Any]
 
 _CALLS = ("jit", "closed_call", "custom_jvp_call", "custom_vjp_call", "eval_jaxpr")
@@ -58,7 +58,7 @@ class _Value(NamedTuple):
     tag: object = None  # Keeps values apart that are otherwise alike. It is not described.
 
 
-class Graph:
+class ValueGraph:
     """The distinct values that some jaxprs compute. Each is referred to by its index."""
 
     def __init__(self) -> None:

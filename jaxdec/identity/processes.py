@@ -227,7 +227,7 @@ def _describe_split(split: Any) -> str:
         return "none, or each node's own"
     if isinstance(split, list):
         return f"{len(split)} batches ({_digest(jax.tree.leaves(split))})"
-    if not isinstance(split, ArrayExamples | sources.Arrays):
+    if not isinstance(split, ArrayExamples | sources.ArraySource):
         return f"{len(split)} examples"
     size = sum(x.nbytes for x in jax.tree.leaves(split.take(np.zeros(1, int))))
     some = EvenlySpaced(split, max(1, READ // max(size, 1)))

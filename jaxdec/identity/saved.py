@@ -33,7 +33,7 @@ _ENDS_RUN = ("training", "frozen", "test data")
 _CHANGES_SCORES = ("test data", "evaluation")
 
 
-class _Disks(Protocol):
+class _WorkdirCopies(Protocol):
     """The part of a `Store` that deals with the copies of a workdir."""
 
     @property
@@ -41,7 +41,7 @@ class _Disks(Protocol):
     def on_each_disk(self, f: Callable[[], Any], error: type[Exception]) -> Any: ...
 
 
-def check_finished(run: Run, folder: storage.Path, store: _Disks) -> None:
+def check_finished(run: Run, folder: storage.Path, store: _WorkdirCopies) -> None:
     """Checks that the finished run in `folder` is the result of `run`. All processes call this.
 
     Raises:
@@ -70,7 +70,9 @@ def check_finished(run: Run, folder: storage.Path, store: _Disks) -> None:
     run.processes.on_first(decide, ConfigError)
 
 
-def check_unfinished(run: Run, folder: storage.Path, store: _Disks) -> tuple[str | None, bool]:
+def check_unfinished(
+    run: Run, folder: storage.Path, store: _WorkdirCopies
+) -> tuple[str | None, bool]:
     """Checks that `run` may continue what `folder` holds. All processes call this.
 
     Returns:
@@ -121,7 +123,7 @@ def write(folder: storage.Path, content: str | None) -> None:
 
 
 def _comparison(
-    run: Run, folder: storage.Path, saved: dict[str, Any] | None, store: _Disks
+    run: Run, folder: storage.Path, saved: dict[str, Any] | None, store: _WorkdirCopies
 ) -> Callable[[], tuple[Identity, Identity, list[Difference]]]:
     """Describes the run on all processes, and returns a function with which the first compares it.
 
@@ -143,15 +145,15 @@ def _comparison(
     return compare
 
 
-def _read(run: Run, folder: storage.Path, store: _Disks) -> tuple[dict[str, Any], bool]:
+def _read(run: Run, folder: storage.Path, store: _WorkdirCopies) -> tuple[dict[str, Any], bool]:
     """Returns the content of fingerprint.json, if any, and whether a disk has a checkpoint.
 
     Of several disks, it reads the copy beside the newest checkpoint. All processes call this.
     """
-    own: list[_Copy] = []
+    own: list[_WorkdirCopy] = []
     store.on_each_disk(lambda: own.append(_copy_in(folder)), CheckpointError)
     everyone = map(json.loads, run.processes.gather(json.dumps(own)))
-    copies = [_Copy(*each) for found in everyone for each in found]
+    copies = [_WorkdirCopy(*each) for found in everyone for each in found]
 
     def choose() -> tuple[dict[str, Any], bool]:
         newest = max(copies, key=lambda x: (x.content is not None, x.is_saved, x.newest))
@@ -164,7 +166,7 @@ def _read(run: Run, folder: storage.Path, store: _Disks) -> tuple[dict[str, Any]
     return run.processes.on_first(choose, CheckpointError)
 
 
-class _Copy(NamedTuple):
+class _WorkdirCopy(NamedTuple):
     """What one disk holds of a workdir."""
 
     content: str | None  # The text of fingerprint.json.
@@ -172,12 +174,12 @@ class _Copy(NamedTuple):
     newest: list[int]  # The generation and step of the newest checkpoint of a single node.
 
 
-def _copy_in(folder: storage.Path) -> _Copy:
+def _copy_in(folder: storage.Path) -> _WorkdirCopy:
     content = workdir.read_if_exists(folder / FILE)
     parts = retried(f"listing {folder}", lambda: per_node.list_parts(folder))
     newest = max(([x.manifest.generation, x.step] for x in parts if x.is_finished), default=[])
     text = None if content is None else content.decode(errors="replace")
-    return _Copy(text, is_saved(folder), newest)
+    return _WorkdirCopy(text, is_saved(folder), newest)
 
 
 def _refuse(folder: storage.Path, changes: Sequence[Difference]) -> None:

@@ -17,12 +17,12 @@ from jaxdec.algorithms import keywords
 from jaxdec.data.dataset import abstract_batch
 from jaxdec.data.normalize import columns
 from jaxdec.gossip import Gossip
-from jaxdec.identity.descriptions import Description, Graph
+from jaxdec.identity.descriptions import Description, ValueGraph
 from jaxdec.models.adapters.base import picked, replaced
 from jaxdec.run.optimizer import phases
 from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.program import Program
-from jaxdec.run.tasks.assignments import Assigning, no_changes
+from jaxdec.run.tasks.assignments import StateWithAssignments, no_changes
 from jaxdec.run.tasks.objective import WEIGHT
 from jaxdec.workdir.state import NODE
 
@@ -46,7 +46,7 @@ def of_training(program: Program, shapes: Shapes | None, memo: Memo) -> list[Des
         def loss(params: PyTree, overwritten: PyTree) -> Any:
             before = replaced(state, overwritten)
             if objective.assigned:
-                before = Assigning(before, no_changes(params, objective.assigned))
+                before = StateWithAssignments(before, no_changes(params, objective.assigned))
             value, metrics, after = objective(params, before, *others, train=True)
             return value, (metrics, after)
 
@@ -89,7 +89,7 @@ def _of_loss(
     def describe(shapes: Shapes) -> list[Description]:
         leaves = [jax.ShapeDtypeStruct(shapes[name], x.dtype) for name, x in own.items()]
         inputs = *_step_and_key(), jax.tree.unflatten(jax.tree.structure(batch), leaves)
-        arrays, graph = _abstract((model.params, model.statistics, model.frozen)), Graph()
+        arrays, graph = _abstract((model.params, model.statistics, model.frozen)), ValueGraph()
         trace = jax.make_jaxpr(at_step, axis_env=[("node", _NODES)], return_shape=True)
         jaxpr, results = trace(*arrays, *inputs)
         results = jax.tree.unflatten(jax.tree.structure(results), graph.add(jaxpr))
@@ -107,7 +107,7 @@ def _of_loss(
 
 def of_initializer(initialize: Callable[[], PyTree]) -> Description:
     """Describes the function that creates a model's weights."""
-    graph = Graph()
+    graph = ValueGraph()
     return _attempt(lambda: graph.describe(graph.add(jax.make_jaxpr(initialize)())))
 
 
@@ -157,7 +157,7 @@ def _on_graph(algorithm: Algorithm, params: PyTree, on: topology.Topology) -> De
     settings, axes = dataclasses.replace(algorithm.settings, topology=on), [("node", on.n)]
 
     def describe(*, is_static: bool) -> Description:
-        tx, graph, updates = algorithm(Gossip(on)), Graph(), {}
+        tx, graph, updates = algorithm(Gossip(on)), ValueGraph(), {}
         init, state = jax.make_jaxpr(tx.init, axis_env=axes, return_shape=True)(params)
 
         def trace(first: int, phase: Any) -> None:

@@ -26,8 +26,8 @@ from jaxdec.run.run_data import RunData
 from jaxdec.run.run_traffic import Traffic
 from jaxdec.workdir.state import AXES, TrainState
 from jaxdec.xla import donation, internals
-from jaxdec.xla.per_node import Simulated
-from jaxdec.xla.shared_rounds import Rounds
+from jaxdec.xla.per_node import SimulatedFunction
+from jaxdec.xla.shared_rounds import SharedRounds
 
 # Returns a program's algorithm with another learning rate, which may be traced.
 WithRate = Callable[[Program, Any], Algorithm]
@@ -117,7 +117,7 @@ def _rate_and_seed(settings: Settings, rate: float) -> tuple[float, np.uint32]:
     return float(rate), np.uint32(settings.seed)
 
 
-class Programs:
+class SharedPrograms:
     """The jitted step and evaluation that runs with the same code share on one device.
 
     The step takes the seed and the learning rate as arguments.
@@ -143,16 +143,16 @@ class Programs:
             return program.node_step(tx, seed)(state, batch, frozen, phase=phase)
 
         one = program.placement.lift(node_step, in_axes=(AXES, 0, None, None), out_axes=(AXES, 0))
-        assert isinstance(one, Simulated)
+        assert isinstance(one, SimulatedFunction)
 
         def step_all(*arguments: Any, phase: int) -> Any:
             return jax.vmap(functools.partial(one, phase=phase), (0, 0, None, 0))(*arguments)
 
         self.step_one = one
         options = program.placement.compiler_options
-        jitted = donation.Jit(step_all, 0, ["phase"], compiler_options=options)
+        jitted = donation.CheckedJit(step_all, 0, ["phase"], compiler_options=options)
         shares = "shared_executables" not in run.settings.disable_passes
-        self.step_all = Rounds(jitted, lambda _: run.settings.nodes, options, shares)
+        self.step_all = SharedRounds(jitted, lambda _: run.settings.nodes, options, shares)
         self.width = 1
         self._run = run
         self._loop: step_loop.StepLoop | None = None
@@ -229,7 +229,10 @@ class BatchedRuns:
     note = None
 
     def __init__(
-        self, contexts: Sequence[RunContext], rates: Sequence[float], programs: Programs | None
+        self,
+        contexts: Sequence[RunContext],
+        rates: Sequence[float],
+        programs: SharedPrograms | None,
     ):
         runs = [context.run for context in contexts]
         self._states: Any = [context.state for context in contexts]
@@ -239,10 +242,10 @@ class BatchedRuns:
         self.loop: step_loop.StepLoop | None = None
         self._choose_step(runs, rates, programs)
         self._loaders = _loaders(contexts, self.loop)
-        self.next_count = step_loop.Pace(runs[0].settings, self.loop).next_count
+        self.next_count = step_loop.StepsPerCall(runs[0].settings, self.loop).next_count
 
     def _choose_step(
-        self, runs: Sequence[Run], rates: Sequence[float], programs: Programs | None
+        self, runs: Sequence[Run], rates: Sequence[float], programs: SharedPrograms | None
     ) -> None:
         first, states = runs[0], self._states
         choose = functools.partial(execution.choose, first.program, first.data)
@@ -279,9 +282,9 @@ class BatchedRuns:
         ):
             self._width = programs.width = max(len(runs), programs.width)
             self._states = _stack(self._padded(states))
-            self._step_all = _bound(programs.step_all, frozen[0], _stack(self._padded(own)))
+            self._step_all = _bind_step(programs.step_all, frozen[0], _stack(self._padded(own)))
         else:
-            self._steps = [_bound(programs.step_one, *others) for others in self._others]
+            self._steps = [_bind_step(programs.step_one, *others) for others in self._others]
 
     def phase(self, step: int) -> Any:
         return 0 if self.loop else self._phases[step % len(self._phases)]
@@ -344,8 +347,8 @@ def _loaders(
     return loaders
 
 
-def _bound(step: Callable[..., Any], frozen: PyTree, own: PyTree) -> Callable[..., Any]:
-    """Binds a step of `Programs` to the frozen parameters, and to the rate and seed in `own`."""
+def _bind_step(step: Callable[..., Any], frozen: PyTree, own: PyTree) -> Callable[..., Any]:
+    """Binds a step of `SharedPrograms` to the frozen parameters, and the rate and seed in `own`."""
     return lambda state, batch, *, phase: step(state, batch, frozen, own, phase=phase)
 
 

@@ -22,7 +22,7 @@ class NodeReader(Protocol):
     def optimizer_state(self, node: int) -> Any: ...
 
 
-class _Watch(NamedTuple):
+class _BestSoFar(NamedTuple):
     """What `_since_best` knows about a metric after reading the history up to `step`."""
 
     step: int
@@ -61,7 +61,7 @@ class Progress:
         self.logged: dict[str, float] = {}
         self.metrics = {name: values[next(reversed(values))] for name, values in history.items()}
         self.stops = self.keeps_model = False
-        self._watches: dict[Any, _Watch] = {}  # A run keeps them for as long as `history`.
+        self._watches: dict[Any, _BestSoFar] = {}  # A run keeps them for as long as `history`.
 
     @functools.cached_property
     def model(self) -> Any:
@@ -230,7 +230,7 @@ def _since_best(
         )
     values, evaluations = progress.history[metric], progress.history["consensus_distance"]
     key, is_new = (metric, mode, min_delta, after), False
-    watch = progress._watches.get(key, _Watch(after))
+    watch = progress._watches.get(key, _BestSoFar(after))
     for step in sorted({*_steps_after(watch.step, values), *_steps_after(watch.step, evaluations)}):
         progress._watches[key] = watch  # The latest step can still get values, so it is read again.
         _, best, count, value = watch
@@ -240,7 +240,7 @@ def _since_best(
             if value is not None:
                 best, count = (value, 0) if value < best - min_delta else (best, count + 1)
             value = None
-        watch = _Watch(step, best, count, value)
+        watch = _BestSoFar(step, best, count, value)
     return watch.since_best if is_new else None
 
 

@@ -23,7 +23,7 @@ from jaxdec.data.streams import StreamEndedError
 from jaxdec.run.run_data import RunData
 
 
-class Position(NamedTuple):
+class DataPosition(NamedTuple):
     """How much of its data a run has used, and what it skips. Each checkpoint records this.
 
     Attributes:
@@ -49,7 +49,7 @@ class Position(NamedTuple):
     named: Ranges = ()
 
     @classmethod
-    def from_json(cls, fields: dict[str, Any], step: int, config: dict[str, Any]) -> "Position":
+    def from_json(cls, fields: dict[str, Any], step: int, config: dict[str, Any]) -> "DataPosition":
         """Reads the position of a checkpoint. What `fields` omits follows from its run's config."""
         position = cls(**{"batch_size": config["batch_size"]} | fields)
         position = position._replace(
@@ -60,7 +60,7 @@ class Position(NamedTuple):
         )
         return position.skipping(ranges.parse(config["skip_batches"]), step)
 
-    def skipping(self, steps: Ranges, start: int) -> "Position":
+    def skipping(self, steps: Ranges, start: int) -> "DataPosition":
         """Adds the ranges of steps that were not named before. This is the position at `start`."""
         new = tuple(each for each in steps if each not in self.named)
         ahead = [(a + self.skipped, b + self.skipped) for a, b in new if a >= start]
@@ -76,18 +76,18 @@ class DataOrder:
       saved: Its position at that step, if it starts from a checkpoint.
     """
 
-    def __init__(self, run_data: RunData, start: int = 0, saved: Position | None = None):
+    def __init__(self, run_data: RunData, start: int = 0, saved: DataPosition | None = None):
         self._run_data = run_data
         self._start = start
         sizes: Any = {"nodes": run_data.settings.nodes, "batch_size": run_data.settings.batch_size}
-        saved = (saved or Position(**sizes)).skipping(run_data.settings.skip_batches, start)
+        saved = (saved or DataPosition(**sizes)).skipping(run_data.settings.skip_batches, start)
         if run_data.has_random_access:
             saved = _for_nodes(run_data, _in_rows(run_data, start, saved))
         else:
             saved = _in_whole_batches(run_data, start, saved)
         self._first = saved._replace(**sizes)
 
-    def position(self, step: int) -> Position:
+    def position(self, step: int) -> DataPosition:
         """Returns the position after `step` steps."""
         index = self.index(step - 1) + 1
         rows = self._offsets + self._rows_before(index) if self._first.rows else ()
@@ -151,7 +151,7 @@ class DataOrder:
         return batches
 
 
-def _in_rows(run_data: RunData, step: int, saved: Position) -> Position:
+def _in_rows(run_data: RunData, step: int, saved: DataPosition) -> DataPosition:
     """Counts the rows of a position. If the run has other batches, its gaps become rows too."""
     counter = functools.cache(functools.partial(_row_counter, run_data, saved))
     index = step + saved.skipped
@@ -170,7 +170,7 @@ def _in_rows(run_data: RunData, step: int, saved: Position) -> Position:
     return saved._replace(gaps=(), left_out=tuple(map(ranges.add, left_out, by_shape)))
 
 
-def _for_nodes(run_data: RunData, saved: Position) -> Position:
+def _for_nodes(run_data: RunData, saved: DataPosition) -> DataPosition:
     """Keeps the streams of shared IID data. With other data, each node stays in its own stream."""
     train, nodes = run_data.dataset.train, run_data.settings.nodes
     streams = saved.streams or saved.nodes
@@ -185,7 +185,7 @@ def _for_nodes(run_data: RunData, saved: Position) -> Position:
     )
 
 
-def _in_whole_batches(run_data: RunData, step: int, saved: Position) -> Position:
+def _in_whole_batches(run_data: RunData, step: int, saved: DataPosition) -> DataPosition:
     """Converts a position for an iterator. It skips each batch with a used or skipped row."""
     old, new = saved.batch_size, run_data.settings.batch_size
     if saved.nodes != run_data.settings.nodes and not run_data.draws_in_order:
@@ -195,7 +195,7 @@ def _in_whole_batches(run_data: RunData, step: int, saved: Position) -> Position
     return saved._replace(rows=(), streams=None, skipped=index - step, gaps=gaps, left_out=())
 
 
-def _row_counter(run_data: RunData, sizes: Position) -> Callable[[int], tuple[int, ...]]:
+def _row_counter(run_data: RunData, sizes: DataPosition) -> Callable[[int], tuple[int, ...]]:
     """Returns a function from a number of batches with these sizes to their rows, by shape."""
     if not isinstance(run_data.dataset, PairsDataset):
         return lambda batches: (batches * sizes.batch_size,)

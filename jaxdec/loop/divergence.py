@@ -25,12 +25,12 @@ _PARTS = {
 NonFinite = Mapping[str, int]  # By the name of an array: 1 if it has overflowed, 2 if it has a NaN.
 
 
-class _Failure(NamedTuple):
+class _FailedStep(NamedTuple):
     description: str
     step: int | None
 
 
-class Failures:
+class DivergenceTracker:
     """Follows the steps whose loss or gradient is not finite, and the state that they leave.
 
     A user's optimizer may skip such a step, which only the state can show. Built-in algorithms
@@ -51,8 +51,8 @@ class Failures:
         self._program, self._scored = program, program.settings.scored
         self._allowed = allowed
         self._bad_columns = bad_columns
-        self._in_a_row: dict[str, list[_Failure]] = {}
-        self._pending: list[_Failure] = []
+        self._in_a_row: dict[str, list[_FailedStep]] = {}
+        self._pending: list[_FailedStep] = []
         self._checked = 0  # The latest step that `check_steps` has seen.
 
     @property
@@ -105,7 +105,7 @@ class Failures:
 
     def _count(self, failed: Sequence[str], what: str, when: str, step: int | None) -> None:
         more = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
-        failure = _Failure(f"the {what} of {failed[0]}{more} is not finite at {when}", step)
+        failure = _FailedStep(f"the {what} of {failed[0]}{more} is not finite at {when}", step)
         self._pending.append(failure)
         if "optimizer" not in traces.optimizers(self._program):
             raise self._error()

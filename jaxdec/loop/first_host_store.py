@@ -59,17 +59,19 @@ class FirstHostStore(Store):
         step = max((each for each in steps if each < before), default=None)
         return None if step is None else first_host.Relayed(folder, step)
 
-    def _open_source(self, source: restore.Source) -> first_host.Relayed:
+    def _open_source(self, source: restore.SourceCheckpoint) -> first_host.Relayed:
         return first_host.Relayed(source.folder, source.step)
 
     def writer(
         self, folder: storage.Path, step: int = 0, *, is_saved: bool = False
-    ) -> first_host.Writer | first_host.Sender:
+    ) -> first_host.FirstHostCheckpoints | first_host.Sender:
         """Returns what saves this process's part of the state to `folder` on the first host."""
         every = self.run.settings.keep_every
         is_shared = self.run.settings.algorithm.keeps_nodes_equal
         if self.is_owner:
-            return first_host.Writer(folder, keep_every=every, start=step, is_shared=is_shared)
+            return first_host.FirstHostCheckpoints(
+                folder, keep_every=every, start=step, is_shared=is_shared
+            )
         own = folder if self._has_own_disk else None
         return first_host.Sender(own, step if is_saved else None, is_shared=is_shared)
 

@@ -58,7 +58,7 @@ def traffic(run: Run) -> str:
 def tell(log: RunLog, settings: Settings, step: int) -> None:
     """Gives a log the config of a run that starts at `step`, and its learning rate."""
     log.text(step, "config", lambda: settings.config.to_json(indent=2))
-    log.learning_rate = functools.partial(learning_rate.of_step, settings)
+    log.learning_rate = functools.partial(learning_rate.rate_at_step, settings)
 
 
 def lines(run_data: RunData) -> Iterator[str]:

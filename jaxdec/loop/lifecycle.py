@@ -22,8 +22,8 @@ from jaxdec.loop.reporting.callback_runner import CallbackRunner
 from jaxdec.loop.reporting.metrics import RunLog, history_of, logged_by_callbacks, with_null
 from jaxdec.loop.results import model_files
 from jaxdec.loop.run_context import (
+    Profiler,
     RunContext,
-    Trace,
     no_gc_of_existing_objects,
     stop_requests,
 )
@@ -217,14 +217,14 @@ def _context(store: Store, console: Console) -> Iterator[RunContext]:
         }
     to_wandb: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
     if settings.wandb is not None and folder is not None and is_first:
-        to_wandb = wandb_board.logging(settings.wandb, folder, run.config, start)
+        to_wandb = wandb_board.wandb_logger(settings.wandb, folder, run.config, start)
     # Of asynchronous workers, only the leader knows all metrics.
     writes = store.is_owner if settings.traits.is_synchronous else is_first
     with (
         to_wandb as board,
         stop_requests(run.data, checkpoints) as terminated,
         checkpoints,
-        Trace(folder, start + run.program.first_steps, settings.profile_steps) as trace,
+        Profiler(folder, start + run.program.first_steps, settings.profile_steps) as trace,
         RunLog(folder, settings.steps, console, start, board, quiet=not writes) as log,
         no_gc_of_existing_objects(),
     ):

@@ -82,7 +82,7 @@ class Lockstep:
     ):
         self.reporters, self.stepper, self.scope = reporters, stepper, scope
         self.step = self._start = reporters[0].step
-        run = reporters[0].session.run
+        run = reporters[0].context.run
         self._steps = run.settings.steps
         self._placement, self._processes = run.program.placement, run.processes
         self._diverged: dict[int, TrainingDivergedError] = {}
@@ -105,9 +105,9 @@ class Lockstep:
     def advance(self) -> int:
         """Starts the next steps, and returns how many all runs take together."""
         stepper, step, first = self.stepper, self.step, next(iter(self.active.values()))
-        count = 1 if first.session.terminated.is_set() else stepper.next_count(step)
+        count = 1 if first.context.terminated.is_set() else stepper.next_count(step)
         batches = {}
-        with self._stopping_together(first.session.terminated):
+        with self._stopping_together(first.context.terminated):
             for i, reporter in self.active.items():
                 load, phase = functools.partial(self._load, i, count), stepper.phase(step)
                 batches[i] = stepper.put(reporter.clock.fetch(load, self._pending, phase))
@@ -115,12 +115,12 @@ class Lockstep:
         with first.clock.dispatching(self._pending):
             result = stepper(batches, step)
         if step == self._start and (note := stepper.note) is not None:
-            first.session.log.note(note)
+            first.context.log.note(note)
         # The metrics of call k − 1 are fetched once call k is dispatched: the device never
         # waits for the host, and the host is never far ahead.
         self._fetch_metrics()
         self._pending, self.step = (result, count), step + count
-        if first.session.trace.starts_or_ends(self.step):
+        if first.context.trace.starts_or_ends(self.step):
             jax.block_until_ready(result)
         for reporter in self.active.values():
             reporter.advance(count)
@@ -210,7 +210,7 @@ class Lockstep:
             raise failure
 
     def _load(self, run: int, count: int) -> data.Batch:
-        with self.reporters[run].session.terminated.interruptible(self.step):
+        with self.reporters[run].context.terminated.interruptible(self.step):
             return self.stepper.load(run, self.step, count)
 
     def _fetch_metrics(self) -> None:
@@ -239,7 +239,7 @@ def train(groups: Sequence[Lockstep], progress: Callable[[int], None] = lambda s
     Raises:
       TrainingInterruptedError: A run was asked to stop. All runs are saved.
     """
-    requests = [x.session.terminated for group in groups for x in group.reporters]
+    requests = [x.context.terminated for group in groups for x in group.reporters]
     try:
         while running := [group for group in groups if not group.has_ended]:
             for group in running:

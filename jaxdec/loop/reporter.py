@@ -13,8 +13,8 @@ from jaxdec.distributed import job_file
 from jaxdec.distributed.placement import to_host
 from jaxdec.loop import tuning_checks
 from jaxdec.loop.data_order import DataOrder
-from jaxdec.loop.divergence import Failures
-from jaxdec.loop.reporting.metrics import Window
+from jaxdec.loop.divergence import DivergenceTracker
+from jaxdec.loop.reporting.metrics import MetricBuffer
 from jaxdec.loop.reporting.throughput import BatchClock, WorkCounter
 from jaxdec.loop.results.running import RunningNodes
 from jaxdec.loop.run_context import RunContext
@@ -27,7 +27,7 @@ from jaxdec.workdir.state import TrainState
 Entries = list[dict[str, list[float]]]
 
 
-class Due(NamedTuple):
+class DueReports(NamedTuple):
     """Whether logging, evaluation and checkpointing are due after a step."""
 
     logs: bool
@@ -35,7 +35,7 @@ class Due(NamedTuple):
     saves: bool
 
 
-def due(settings: Settings, step: int, since: int | None = None) -> Due:
+def due(settings: Settings, step: int, since: int | None = None) -> DueReports:
     """Returns whether logging, evaluation and checkpointing are due at any step in (since, step].
 
     `since` defaults to the previous step. At the last step, all actions are due.
@@ -53,7 +53,7 @@ def due(settings: Settings, step: int, since: int | None = None) -> Due:
     is_last = step == settings.steps
     passed = (is_last or step // each > since // each for each in intervals(settings))
     logs, evaluates, *saves = passed
-    return Due(logs, evaluates, any(saves))
+    return DueReports(logs, evaluates, any(saves))
 
 
 def intervals(settings: Settings) -> tuple[int, ...]:
@@ -62,18 +62,18 @@ def intervals(settings: Settings) -> tuple[int, ...]:
     return settings.log_every, settings.eval_every, settings.checkpoint_every, *milestones
 
 
-def _bad_columns(session: RunContext, start: int, step: int) -> list[str]:
+def _bad_columns(context: RunContext, start: int, step: int) -> list[str]:
     """Reads the batch of a step again if that is possible, and names its non-finite columns.
 
     A value that the column also had in the previous step did no harm, as in a mask. Without a
     previous step, that is assumed of −∞.
     """
-    run = session.run
+    run = context.run
     if step <= start or not run.data.has_random_access:
         return []
 
     def non_finite(step: int) -> dict[str, set[str]]:
-        position = DataOrder(run.data, start, session.position).position(step - 1)
+        position = DataOrder(run.data, start, context.position).position(step - 1)
         columns = named_arrays(next(DataOrder(run.data, step - 1, position).batches()))
         return {name: set(map(str, np.unique(x[~np.isfinite(x)]))) for name, x in columns.items()}
 
@@ -101,9 +101,9 @@ class Reporter:
     """Logs, evaluates and checkpoints a run.
 
     Args:
-      session: The run's setup, initial state, log and checkpoints.
-      evaluation: Computes the test metrics. The default is that of `session.run`.
-      traffic: Counts the bytes sent. The default is that of `session.run`.
+      context: The run's setup, initial state, log and checkpoints.
+      evaluation: Computes the test metrics. The default is that of `context.run`.
+      traffic: Counts the bytes sent. The default is that of `context.run`.
 
     Attributes:
       is_stopped: Whether a callback has ended the run. If so, the final state has been saved.
@@ -119,37 +119,37 @@ class Reporter:
 
     def __init__(
         self,
-        session: RunContext,
+        context: RunContext,
         evaluation: Evaluation | None = None,
         traffic: Traffic | None = None,
     ):
-        run = session.run
-        self.session, self.traffic = session, traffic or run.traffic
+        run = context.run
+        self.context, self.traffic = context, traffic or run.traffic
         self._run, self._evaluation = run, evaluation or run.evaluator.create()
         self.is_stopped = False
-        self.step = self.saved = int(session.state.step)
+        self.step = self.saved = int(context.state.step)
         self.timer = SaveTimer(run.config.checkpoint_minutes)
-        self.due = Due(False, False, False)
+        self.due = DueReports(False, False, False)
         self.clock = BatchClock(run.program.first_steps, WorkCounter(run.program))
-        self.window = Window(run.program.placement, session.window)
-        bad_columns = functools.partial(_bad_columns, session, self.step)
-        self.failures = Failures(run.program, session.non_finite, bad_columns)
+        self.window = MetricBuffer(run.program.placement, context.window)
+        bad_columns = functools.partial(_bad_columns, context, self.step)
+        self.failures = DivergenceTracker(run.program, context.non_finite, bad_columns)
         self._started: Callable[[], dict[str, np.ndarray]] | None = None
-        tuning_checks.print_first_loss(session, self._evaluation)
+        tuning_checks.print_first_loss(context, self._evaluation)
 
     def advance(self, steps: int = 1) -> None:
         """Counts completed steps, and works out whether to log, evaluate or save after the last."""
-        self.session.checkpoints.check()
+        self.context.checkpoints.check()
         self.step += steps
         self.due = due(self._run.settings, self.step)
         self.clock.step(steps)
-        self.session.log.advance(steps)
-        self.session.trace.step(self.step)
+        self.context.log.advance(steps)
+        self.context.trace.step(self.step)
 
     def measured(self, steps_per_second: float) -> dict[str, float]:
         """Returns the run's speed and traffic, for its summary."""
         sent = self.traffic.mean_bytes_sent() * self.traffic.relative_traffic(self.step)
-        speed = self.session.throughput.summary(steps_per_second)
+        speed = self.context.throughput.summary(steps_per_second)
         return speed | {"bytes_sent_per_node_per_step": sent}
 
     def check_timer(self) -> None:
@@ -162,31 +162,31 @@ class Reporter:
 
     def record(
         self,
-        waited: float | None = None,
-        state: Callable[[], Any] | None = None,
-        host: float | None = None,
+        data_wait_seconds: float | None = None,
+        get_state: Callable[[], Any] | None = None,
+        host_seconds: float | None = None,
     ) -> None:
         """Checks the buffered training metrics, and logs them if logging is due.
 
-        `waited` is the largest `clock.waited` of all processes, and by default this one's.
-        `host` is the same for `clock.host_seconds`.
-        `state` returns the current state, which is checked if a step has failed.
+        `data_wait_seconds` is the largest `clock.waited` of all processes, and by default this
+        one's. `host_seconds` is the same for `clock.host_seconds`. `get_state` returns the current
+        state, which is checked if a step has failed.
 
         Raises:
-          TrainingDivergedError: See `Failures`.
+          TrainingDivergedError: See `DivergenceTracker`.
         """
         entries = self.window.entries()
         self.failures.check_steps(entries, self.step)
-        if state is not None and self.failures.needs_state:
-            self.failures.check_state(state(), self.step)
+        if get_state is not None and self.failures.needs_state:
+            self.failures.check_state(get_state(), self.step)
         if self.due.logs:
             tally, rate = self.clock.end_lap()
-            if waited is not None:
-                tally = tally._replace(waited=waited)
-            if host is not None:
-                tally = tally._replace(host=host)
-            speed = self.session.throughput.lap(tally, rate)
-            self.session.log.training(self.step, entries, scored=self._run.settings.scored, **speed)
+            if data_wait_seconds is not None:
+                tally = tally._replace(waited=data_wait_seconds)
+            if host_seconds is not None:
+                tally = tally._replace(host=host_seconds)
+            speed = self.context.throughput.lap(tally, rate)
+            self.context.log.training(self.step, entries, scored=self._run.settings.scored, **speed)
             self.window.clear()
 
     def save_and_evaluate(self, state: TrainState, sent: float, stops: bool) -> None:
@@ -215,21 +215,21 @@ class Reporter:
         step. The step's callbacks run again too, because they may not have finished. `sent` is the
         number of bytes that a node has sent so far.
         """
-        session = self.session
+        context = self.context
         if (
-            session.checkpoints.latest_step() != self.step
+            context.checkpoints.latest_step() != self.step
             or not due(self._run.settings, self.step).evaluates
         ):
             return
         run_data = self._run.data
         if self._run.program.recalibrate_batches and (streams := run_data.streams()):
             # Skipping the used batches gives the iterators their `latest` ones.
-            used = DataOrder(run_data, self.step, session.position).index(self.step - 1) + 1
+            used = DataOrder(run_data, self.step, context.position).index(self.step - 1) + 1
             for each in streams:
                 list(each.after(used, used, each.rows))
-        if self._run.processes.any(not session.log.has_evaluation(self.step)):
-            self.evaluate(self.step, session.state, sent)
-        self.run_callbacks(self.step, session.state)
+        if self._run.processes.any(not context.log.has_evaluation(self.step)):
+            self.evaluate(self.step, context.state, sent)
+        self.run_callbacks(self.step, context.state)
 
     def run_callbacks(
         self,
@@ -242,7 +242,7 @@ class Reporter:
 
         `save` replaces the saving of `state`. See `CallbackRunner` for `any_process`.
         """
-        if (callbacks := self.session.callbacks) is None:
+        if (callbacks := self.context.callbacks) is None:
             return
         self.is_stopped = True
         try:
@@ -256,7 +256,7 @@ class Reporter:
             if self.is_stopped and self.saved != step:
                 save() if save else self.save(step, state, self.window.entries())
         if self.is_stopped:
-            self.session.log.note(f"a callback stopped the run at step {step}")
+            self.context.log.note(f"a callback stopped the run at step {step}")
 
     def mean_model(self, state: TrainState) -> tuple[Any, Any]:
         """Returns the parameters and batch statistics of the mean model."""
@@ -288,8 +288,8 @@ class Reporter:
             scores |= self._run.evaluator.final_scores(self._evaluation, state)
         if not self._run.settings.traits.is_one_program:  # Its processes may save separately.
             self._save_statistics(step, state)
-        sent += self.session.bytes_offset
-        self.session.log.evaluation(step, scores | {"bytes_sent_per_node": sent})
+        sent += self.context.bytes_offset
+        self.context.log.evaluation(step, scores | {"bytes_sent_per_node": sent})
 
     def save(self, step: int, state: TrainState, window: Entries) -> None:
         """Saves a checkpoint of `state` and of `window`, the metrics not yet logged.
@@ -301,8 +301,8 @@ class Reporter:
         self._write(step, state, window)
 
     def _write(self, step: int, state: TrainState, window: Entries) -> None:
-        self.session.log.flush()
-        self.session.checkpoints.save(step, state, window, self._run.program.model.dtypes)
+        self.context.log.flush()
+        self.context.checkpoints.save(step, state, window, self._run.program.model.dtypes)
         self.saved = step
         self.timer.restart()
         job_file.tell(saved=step)
@@ -310,10 +310,10 @@ class Reporter:
             self._save_statistics(step, state)
 
     def _save_statistics(self, step: int, state: TrainState) -> None:
-        session, program = self.session, self._run.program
-        if session.folder is None or not program.recalibrate_batches:
+        context, program = self.context, self._run.program
+        if context.folder is None or not program.recalibrate_batches:
             return
         statistics = picked(self.mean_model(state)[1], program.objective.batch_statistics)
         arrays = {name: to_host(x) for name, x in array_names.named_leaves(statistics).items()}
-        if not session.log.quiet:
-            recalibrated.write(session.folder, step, arrays, session.checkpoints.steps())
+        if not context.log.quiet:
+            recalibrated.write(context.folder, step, arrays, context.checkpoints.steps())

@@ -24,7 +24,7 @@ from jaxdec.errors import (
     TrainingInterruptedError,
     print_warning,
 )
-from jaxdec.loop.data_order import Position
+from jaxdec.loop.data_order import DataPosition
 from jaxdec.loop.divergence import NonFinite
 from jaxdec.loop.reporting.callback_runner import CallbackRunner
 from jaxdec.loop.reporting.metrics import RunLog
@@ -69,12 +69,12 @@ class RunContext:
     window: Window
     checkpoints: Checkpoints | InMemory
     log: RunLog
-    trace: "Trace"
+    trace: "Profiler"
     terminated: "Termination"
     callbacks: CallbackRunner | None = None
     snapshots: Any = None
     bytes_offset: float = 0.0
-    position: Position | None = None
+    position: DataPosition | None = None
     non_finite: NonFinite = dataclasses.field(default_factory=dict)
 
     @functools.cached_property
@@ -325,7 +325,7 @@ def deferred_interrupt(stop: threading.Event) -> Iterator[None]:
         raise KeyboardInterrupt
 
 
-class Trace:
+class Profiler:
     """A context manager that profiles a range of steps with `jax.profiler`.
 
     Args:
@@ -340,7 +340,7 @@ class Trace:
         self._last = first + steps
         self._tracing = contextlib.ExitStack()
 
-    def __enter__(self) -> "Trace":
+    def __enter__(self) -> "Profiler":
         return self
 
     def starts_or_ends(self, taken: int) -> bool:

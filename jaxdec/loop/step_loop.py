@@ -16,7 +16,7 @@ from jaxdec._arrays import tree_bytes
 from jaxdec.config.settings import Settings
 from jaxdec.console import if_slow
 from jaxdec.errors import ConfigError
-from jaxdec.loop.data_order import DataOrder, Position
+from jaxdec.loop.data_order import DataOrder, DataPosition
 from jaxdec.loop.reporter import intervals
 from jaxdec.loop.run_context import RunContext
 from jaxdec.run import device_memory, execution
@@ -24,8 +24,8 @@ from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
 from jaxdec.workdir.state import TrainState
 from jaxdec.xla import footprint
-from jaxdec.xla.dispatch import Lifted
-from jaxdec.xla.per_node import Simulated
+from jaxdec.xla.dispatch import PhasedJit
+from jaxdec.xla.per_node import SimulatedFunction
 from jaxdec.xla.small_programs import SmallProgram
 
 # The most that the batches of one call hold, and the time that it should take at most.
@@ -46,18 +46,18 @@ def check_memory(program: Program, run_data: RunData) -> "StepLoop | None":
     others = step.abstract_others()
     chosen = execution.choose(program, run_data, step.lifted, state, *others)
     if chosen.steps != "loop":
-        size = device_memory.of_steps(program, program.phases[: program.settings.steps])
+        size = device_memory.largest_step_bytes(program, program.phases[: program.settings.steps])
         device_memory.check(program, size=size)
         return None
     loop = StepLoop(step.lifted, program, chosen.rounds)
-    with device_memory.compiling():
+    with device_memory.report_compilation():
         size = loop.peak_memory(state, *others)
     device_memory.check(program, size=size)
     return loop
 
 
 def loader(
-    run_data: RunData, start: int, loop: "StepLoop | None", position: Position | None = None
+    run_data: RunData, start: int, loop: "StepLoop | None", position: DataPosition | None = None
 ) -> Loader:
     """Returns a function that loads the batches of a call, given its first step and their number.
 
@@ -86,8 +86,8 @@ class StepLoop:
       capacity: The most steps in one call.
     """
 
-    def __init__(self, step: Lifted, program: Program, rounds: str):
-        assert isinstance(step, Simulated)
+    def __init__(self, step: PhasedJit, program: Program, rounds: str):
+        assert isinstance(step, SimulatedFunction)
         settings = program.settings
         fitting = CALL_BYTES // max(1, tree_bytes(program.abstract_batch()))
         # XLA would compile a different body for a loop of one step.
@@ -167,7 +167,7 @@ class StepLoop:
         return padded
 
 
-class Pace:
+class StepsPerCall:
     """Chooses how many steps each call takes.
 
     A call ends where the run logs, evaluates or saves. It also ends after about `CALL_SECONDS`, so
@@ -219,7 +219,7 @@ class SingleRun:
         self.loop = loop
         self._state: Any = self._step.pack(state)
         self._load = loader(run.data, int(state.step), loop, context.position)
-        self.next_count = Pace(run.settings, loop).next_count
+        self.next_count = StepsPerCall(run.settings, loop).next_count
         self._say, self._called = context.log.note, set[Any]()
 
     @property

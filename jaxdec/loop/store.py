@@ -35,13 +35,13 @@ T = TypeVar("T")
 Note = Callable[[str], None]
 
 
-class Start(NamedTuple):
+class StartingPoint(NamedTuple):
     """The point from which a run trains."""
 
     state: TrainState
     window: Window  # The restored metrics that are not logged yet.
     bytes_sent: float | None = None  # Per node so far, if the checkpoint says.
-    position: data_order.Position | None = None  # In the data, if there is a checkpoint.
+    position: data_order.DataPosition | None = None  # In the data, if there is a checkpoint.
 
 
 class Store:
@@ -63,7 +63,7 @@ class Store:
 
     run: Run
     folder: storage.Path | None
-    source: restore.Source | None = None
+    source: restore.SourceCheckpoint | None = None
     checkpoints: Checkpoints | InMemory
     records: list[dict[str, Any]]
     kept: best.Best | None = None
@@ -143,11 +143,11 @@ class Store:
         if self._newest() is not None:
             self.source = None
 
-    def start(self, note: Note) -> Start:
+    def start(self, note: Note) -> StartingPoint:
         """Returns the state of the newest checkpoint, or else of `source`, or else a new one."""
         run = self.run
 
-        def resume(saved: Saved) -> Start:
+        def resume(saved: Saved) -> StartingPoint:
             like = array_migration.as_saved(run.program.abstract_state(), set(saved.names()))
             state = restore.resumed_state(
                 run.program, saved.restore, saved.step, saved.nodes, note, like
@@ -159,12 +159,12 @@ class Store:
         start = resumed = self.read_newest(resume, note)
         if start is None and self.source is not None:
             saved = self._open_source(self.source)
-            source = restore.Source(self.source.folder, saved.step, saved.nodes)
+            source = restore.SourceCheckpoint(self.source.folder, saved.step, saved.nodes)
             saved.verify()
             state, line = restore.restored_state(source, run, saved.restore)
             note(line)
             start = self._start_from(saved, state, [])
-        start = start or Start(run.program.initial_state(), [])
+        start = start or StartingPoint(run.program.initial_state(), [])
         if (step := int(start.state.step)) and run.data.draws_in_order:
             count = data_order.DataOrder(run.data, step, start.position).index(step)
             note(f"skipping the first {count} batches of train, which were already used")
@@ -172,15 +172,15 @@ class Store:
             self.checkpoints = self._writer(self.folder, step, is_saved=resumed is not None)
         return start
 
-    def _start_from(self, saved: Saved, state: TrainState, window: Window) -> Start:
-        return Start(state, window, saved.log().get("bytes_sent"), self._position(saved))
+    def _start_from(self, saved: Saved, state: TrainState, window: Window) -> StartingPoint:
+        return StartingPoint(state, window, saved.log().get("bytes_sent"), self._position(saved))
 
-    def _position(self, saved: Saved) -> data_order.Position:
+    def _position(self, saved: Saved) -> data_order.DataPosition:
         # Asynchronous engines record no position.
         fields = saved.log().get("data") or {"nodes": saved.nodes}
-        return data_order.Position.from_json(fields, saved.step, self._saved_config)
+        return data_order.DataPosition.from_json(fields, saved.step, self._saved_config)
 
-    def _check_position(self, saved: data_order.Position) -> None:
+    def _check_position(self, saved: data_order.DataPosition) -> None:
         """Refuses a position that asynchronous engines, which only count batches, would lose."""
         settings = self.run.settings
         if saved.named:
@@ -254,7 +254,7 @@ class Store:
         return self.run.processes.on_first(f, error)
 
     def _with_frozen(self, folder: storage.Path) -> Run:
-        return frozen.restored(self.run, folder)
+        return frozen.with_saved_frozen(self.run, folder)
 
     def _find(self, folder: storage.Path, before: float = math.inf) -> Saved | None:
         """Opens a workdir's newest checkpoint before step `before`, if it has one."""
@@ -265,7 +265,7 @@ class Store:
     def _newest(self) -> Saved | None:
         return None if self.folder is None else self._find(self.folder)
 
-    def _open_source(self, source: restore.Source) -> Saved:
+    def _open_source(self, source: restore.SourceCheckpoint) -> Saved:
         return stored.StoredState(source.folder, source.step)
 
     def _finished_summary(self, folder: storage.Path) -> dict[str, Any] | None:

@@ -38,7 +38,7 @@ def untrained_tokens(run: Run) -> list[str]:
     found: set[int] = set()
     frozen = by_name(run.program.model.frozen)
     model: Any = run.task.model
-    columns = _used(rows)
+    columns = _used_ids(rows)
     size = model.embed.num_embeddings
     if (last := max(ids.max() for ids in columns.values())) >= size:
         raise ConfigError(
@@ -56,11 +56,11 @@ def untrained_tokens(run: Run) -> list[str]:
             table: Any = frozen[name]
             if isinstance(table, jax.Array) and not table.is_fully_addressable:
                 table = by_name(nnx.state(pretrained.reopen(run.program.origin)))[name]
-            found.update(_untrained(np.asarray(table), ids.astype(int)))
+            found.update(_untrained_ids(np.asarray(table), ids.astype(int)))
     return [rows.added_tokens[i] for i in sorted(found)]
 
 
-def _used(rows: packing.Rows) -> dict[str, np.ndarray]:
+def _used_ids(rows: packing.PackedExamples) -> dict[str, np.ndarray]:
     """Returns the distinct ids of the "inputs" and of the "labels"."""
     found = {}
     for name, is_real in (
@@ -75,7 +75,7 @@ def _used(rows: packing.Rows) -> dict[str, np.ndarray]:
     return found
 
 
-def _untrained(table: np.ndarray, ids: np.ndarray) -> Iterator[int]:
+def _untrained_ids(table: np.ndarray, ids: np.ndarray) -> Iterator[int]:
     """Yields those of `ids` whose rows of an embedding table cannot be told from others or zero."""
     sample = table[:: 1 + len(table) // _CHUNK].astype(np.float32)
     mean = sample.mean(axis=0)
@@ -106,18 +106,18 @@ def refuse_untrained(tokens: list[str], program: Program, *, has_begun: bool) ->
     warn(message)
 
 
-def print_first_loss(session: RunContext, evaluation: Evaluation) -> None:
+def print_first_loss(context: RunContext, evaluation: Evaluation) -> None:
     """Prints the test loss of a published model before it is tuned. All processes must call this.
 
     It is not recorded, so callbacks and a resumed run never take it for an evaluation.
     """
-    run, state = session.run, session.state
+    run, state = context.run, context.state
     if run.program.origin is None or int(state.step) > 0:
         return
     scores = evaluation(state.params, state.statistics, 0, run.program.node_weights(state))
     losses = {name.removeprefix("eval/"): x for name, x in scores.items() if name.endswith("/loss")}
     if shown := "  ".join(f"test {name} {x:.4g}" for name, x in losses.items()):
-        session.log.note(f"before the first step: {shown}")
+        context.log.note(f"before the first step: {shown}")
 
 
 def repetition(run_data: RunData) -> str | None:

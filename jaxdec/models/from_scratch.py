@@ -81,13 +81,13 @@ def _obstacle(model: Gpt, block: Block) -> str | None:
     return None
 
 
-def special_ids(record: token_files.Record) -> dict[str, int]:
+def special_ids(record: token_files.TokenMetadata) -> dict[str, int]:
     """Returns the entries of config.json for the ids that began and ended each document."""
     # Without a begin token, the end of the previous document has marked the beginning.
     return {"bos_token_id": (record.begin or record.end)[-1], "eos_token_id": record.end[0]}
 
 
-def tokenizer_config(record: token_files.Record, context: int) -> dict[str, Any]:
+def tokenizer_config(record: token_files.TokenMetadata, context: int) -> dict[str, Any]:
     """Returns a tokenizer_config.json with which transformers follows tokenizer.json exactly."""
     import tokenizers
 

@@ -16,7 +16,7 @@ class StackedLoraParam(StackedParam, nnx.LoRAParam):
     """A LoRA factor that holds the values of all layers of a scanned `LayerStack`."""
 
 
-class Adapter(nnx.Module):
+class LoraAdapter(nnx.Module):
     """The update A B of one matrix, initialized as in PEFT: A is uniform, and B is zero.
 
     Args:
@@ -58,7 +58,7 @@ class LoraLinear(nnx.Module):
     def __init__(
         self,
         base: nnx.Linear,
-        adapters: Sequence[Adapter],
+        adapters: Sequence[LoraAdapter],
         heads: tuple[int, int] | None,
         scales: nnx.Param | None = None,
     ):

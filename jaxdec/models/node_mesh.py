@@ -22,16 +22,16 @@ class StackedParam(nnx.Param):
     """A parameter that holds the values of all layers of a scanned `LayerStack`."""
 
 
-class _Layout(NamedTuple):
+class _MeshLayout(NamedTuple):
     mesh: AbstractMesh
     fsdp: bool
 
 
-_LAYOUT = contextvars.ContextVar[_Layout]("layout")
+_LAYOUT = contextvars.ContextVar[_MeshLayout]("layout")
 
 
-def _layout() -> _Layout:
-    return _LAYOUT.get(_Layout(jax.sharding.get_abstract_mesh(), fsdp=False))
+def _layout() -> _MeshLayout:
+    return _LAYOUT.get(_MeshLayout(jax.sharding.get_abstract_mesh(), fsdp=False))
 
 
 @contextlib.contextmanager
@@ -41,7 +41,7 @@ def recorded(*, fsdp: bool) -> Iterator[None]:
     `fsdp` tells whether the mesh axis "model" is used for fully sharded data parallelism.
     """
     mesh = jax.sharding.get_abstract_mesh()
-    token = _LAYOUT.set(_Layout(mesh, fsdp and not mesh.empty))
+    token = _LAYOUT.set(_MeshLayout(mesh, fsdp and not mesh.empty))
     try:
         yield
     finally:

@@ -19,7 +19,9 @@ _INITIALIZATIONS = (True, False, "gaussian", "eva", "orthogonal")
 _REMEDY = "merge it into its base model with PEFT's merge_and_unload, and start from that model"
 
 
-def read(repository: Repository, links: Iterable[tensors.Link]) -> dict[str, tensors.Factors]:
+def read(
+    repository: Repository, links: Iterable[tensors.TensorMapping]
+) -> dict[str, tensors.Factors]:
     """Returns the factors for each module of transformers that is adapted, with alpha inside B.
 
     Args:

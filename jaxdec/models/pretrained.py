@@ -103,7 +103,7 @@ def from_pretrained(
         if quantize is not None:
             linear.kernel, scales = map(FrozenParam, checkpoint.quantized(link, quantize))
         adapters = [
-            lora.Adapter((*link.shape[:-1], width), lora_rank, rng, [*map(start.get, names)])
+            lora.LoraAdapter((*link.shape[:-1], width), lora_rank, rng, [*map(start.get, names)])
             for width, *names in zip(link.widths, *link.modules, strict=True)
         ]
         heads = (model.heads, model.kv_heads) if layer == "qkv" else None

@@ -12,7 +12,7 @@ from flax import nnx
 
 from jaxdec._arrays import aligned_empty
 from jaxdec.data.huggingface import Repository
-from jaxdec.data.progress import Progress
+from jaxdec.data.progress import TaskProgress
 from jaxdec.errors import ConfigError
 from jaxdec.models import quantization, quantized_cache
 from jaxdec.models.families import Family
@@ -22,7 +22,7 @@ from jaxdec.models.stored_weights import StoredWeight
 Factors = tuple[np.ndarray, np.ndarray]  # LoRA's A [inputs, rank] and B [rank, outputs].
 
 
-class Link:
+class TensorMapping:
     """The tensors of transformers that one parameter of a `Gpt` consists of.
 
     Args:
@@ -109,8 +109,8 @@ class Link:
         return np.split(np.argsort(self._order), np.cumsum(self.widths)[:-1])
 
 
-def links(family: Family, model: Gpt) -> dict[tuple[Any, ...], Link]:
-    """Returns the `Link` of each parameter except LoRA's, by path."""
+def links(family: Family, model: Gpt) -> dict[tuple[Any, ...], TensorMapping]:
+    """Returns the `TensorMapping` of each parameter except LoRA's, by path."""
     base = nnx.state(model, nnx.All(nnx.Param, nnx.Not(nnx.LoRAParam)))
     state = dict(nnx.to_flat_state(base))
 
@@ -120,11 +120,11 @@ def links(family: Family, model: Gpt) -> dict[tuple[Any, ...], Link]:
         )
 
     paths = (path for path in state if path[-1] != "kernel_scales")
-    return {path: Link(family, model, path, shape(path)) for path in paths}
+    return {path: TensorMapping(family, model, path, shape(path)) for path in paths}
 
 
 def value_of(model: Gpt, path: tuple[Any, ...]) -> Any:
-    """Returns a parameter for `Link.split`. Quantized matrices are restored one block at a time."""
+    """Returns a parameter for `TensorMapping.split`, and dequantizes it one block at a time."""
     state = dict(nnx.to_flat_state(nnx.state(model, nnx.Param)))
     if _scales(path) not in state:
         return state[path].get_value()
@@ -159,7 +159,7 @@ class Checkpoint:
         self._repository, self._family, self._name = repository, family, repository.name
         self._merged = {f"{module}.weight": x for module, x in (merged or {}).items()}
         self._embedding = f"{family.module_names('embed', None)[0]}.weight"
-        self._progress = Progress("quantizing the weights")
+        self._progress = TaskProgress("quantizing the weights")
         self._to_quantize = self._quantized = 0  # entries
 
     @functools.cached_property
@@ -187,12 +187,12 @@ class Checkpoint:
         update = np.matmul(*self._merged[name])
         return tensor + (update.T if self._family.is_transposed else update)
 
-    def stored(self, link: Link, dtype: Any) -> StoredWeight:
+    def stored(self, link: TensorMapping, dtype: Any) -> StoredWeight:
         """Returns a parameter without reading it yet."""
         read = functools.partial(link.join, self.read, dtype)
         return StoredWeight(link.shape, dtype, read, (*self._source(link), bool(self._merged)))
 
-    def quantized(self, link: Link, format: str) -> list[StoredWeight]:
+    def quantized(self, link: TensorMapping, format: str) -> list[StoredWeight]:
         """Returns the codes and scales of a matrix, which are computed when one of them is read."""
         unread: dict[int, np.ndarray] = {}
         self._to_quantize += math.prod(link.shape)
@@ -208,10 +208,10 @@ class Checkpoint:
             for part, x in enumerate(quantization.shapes(link.shape, format))
         ]
 
-    def _source(self, link: Link) -> tuple[str, ...]:
+    def _source(self, link: TensorMapping) -> tuple[str, ...]:
         return self._name, self._repository.revision, link.name
 
-    def _cached(self, link: Link, format: str) -> quantized_cache.Parts:
+    def _cached(self, link: TensorMapping, format: str) -> quantized_cache.Parts:
         base = self._repository.base or self._repository
         # The digest of a folder only samples large files, so it can miss a change to one tensor.
         times = [x.stat().st_mtime_ns for x in base.weight_files()] if base.is_local else []
@@ -219,7 +219,7 @@ class Checkpoint:
         name = f"{link.name}.{len(link.modules)}.{format}"
         return quantized_cache.get(base.name, name, version, lambda: self._quantize(link, format))
 
-    def _quantize(self, link: Link, format: str) -> quantized_cache.Parts:
+    def _quantize(self, link: TensorMapping, format: str) -> quantized_cache.Parts:
         with self._progress.showing() as show:
 
             def read(name: str) -> np.ndarray:

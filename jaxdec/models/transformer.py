@@ -242,7 +242,7 @@ class EncoderLayer(nnx.Module):
     ):
         self.attention = Attention(heads, width, dtype, rngs)
         self.attention_norm = PostNorm(width, dropout, dtype, rngs)
-        self.mlp = Mlp(width, mlp, dtype, rngs)
+        self.mlp = FeedForward(width, mlp, dtype, rngs)
         self.mlp_norm = PostNorm(width, dropout, dtype, rngs)
 
     def __call__(
@@ -265,7 +265,7 @@ class DecoderLayer(nnx.Module):
         self.attention_norm = PostNorm(width, dropout, dtype, rngs)
         self.cross = Attention(heads, width, dtype, rngs)
         self.cross_norm = PostNorm(width, dropout, dtype, rngs)
-        self.mlp = Mlp(width, mlp, dtype, rngs)
+        self.mlp = FeedForward(width, mlp, dtype, rngs)
         self.mlp_norm = PostNorm(width, dropout, dtype, rngs)
 
     def __call__(
@@ -325,7 +325,7 @@ class Attention(nnx.Module):
         return self.out(attention.attend(q, *keys_values, seen_BxQxK).reshape(x_BxQxD.shape))
 
 
-class Mlp(nnx.Module):
+class FeedForward(nnx.Module):
     """Two layers with a ReLU between."""
 
     def __init__(self, width: int, hidden: int, dtype: DTypeLike, rngs: nnx.Rngs):

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence, Set
 
 from jaxdec.peers.learner import Arrays
 from jaxdec.peers.plan import Plan
-from jaxdec.peers.records import Record
+from jaxdec.peers.records import RunState
 from jaxdec.peers.work import Account
 
 
@@ -55,15 +55,15 @@ class Averaging(abc.ABC):
         """Returns the round after which a copy of the state continues, for a peer in `round_`."""
 
     @abc.abstractmethod
-    def prepare(self, record: Record, missed: int, taken: int) -> None:
+    def prepare(self, record: RunState, missed: int, taken: int) -> None:
         """Applies what must precede the record's round, for a peer that has missed some rounds."""
 
     @abc.abstractmethod
-    def start(self, record: Record, taken: int, patience: float) -> None:
+    def start(self, record: RunState, taken: int, patience: float) -> None:
         """Starts the exchange of the record's round. Others have `patience` seconds for theirs."""
 
     @abc.abstractmethod
-    def apply(self, record: Record, taken: float) -> None:
+    def apply(self, record: RunState, taken: float) -> None:
         """Applies the exchanges that are due, and have arrived."""
 
     @abc.abstractmethod
@@ -78,10 +78,10 @@ class Averaging(abc.ABC):
     def unshared(self) -> Arrays:
         """Returns the arrays at the end of the model that differ between peers after all rounds."""
 
-    def start_last_round(self, record: Record, taken: int, patience: float) -> None:  # noqa: B027
+    def start_last_round(self, record: RunState, taken: int, patience: float) -> None:  # noqa: B027
         """Starts the exchange that gives all peers the same parameters, if there is one."""
 
-    def poll_last_round(self, record: Record) -> bool:
+    def poll_last_round(self, record: RunState) -> bool:
         """Applies that exchange if it has arrived, and returns whether it is applied."""
         return False
 

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 _SIGNATURE = ec.ECDSA(hashes.SHA256())
 
 
-class Identity:
+class KeyAndCertificate:
     """A new private key and its certificate.
 
     Attributes:

@@ -6,13 +6,13 @@ from concurrent.futures import Future
 from jaxdec.peers.member import Member
 from jaxdec.peers.messenger import Messenger
 from jaxdec.peers.plan import Plan
-from jaxdec.peers.records import Lease, Record
+from jaxdec.peers.records import PeerLease, RunState
 
 SHOWN = 8  # The most peers that a message lists.
 
 
 class Company:
-    """Watches the records of a run for news about its members. `examples` is as in `Lease`."""
+    """Watches the records of a run for news about its members. `examples` is as in `PeerLease`."""
 
     def __init__(self, messenger: Messenger, plan: Plan, examples: int):
         self._messenger = messenger
@@ -20,9 +20,9 @@ class Company:
         self._examples = examples
         self._known = {messenger.peer.id}
         self._sizes = {examples}
-        self._leases: Future[list[Lease]] | None = None
+        self._leases: Future[list[PeerLease]] | None = None
 
-    def notice(self, record: Record) -> None:
+    def notice(self, record: RunState) -> None:
         """Reads the record of a new round."""
         if self._leases is not None and self._leases.done():
             self._compare_data(self._leases.result())
@@ -36,7 +36,7 @@ class Company:
                 f"{_REASONS[self._plan.kind == 'gossip']}"
             )
 
-    def _compare_data(self, others: Sequence[Lease]) -> None:
+    def _compare_data(self, others: Sequence[PeerLease]) -> None:
         sizes = [("this peer", self._examples), *((x.name, x.examples) for x in others)]
         sizes = [(name, size) for name, size in sizes if size]
         found = {size for _, size in sizes}

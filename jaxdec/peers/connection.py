@@ -17,7 +17,7 @@ RETRY_SECONDS = 0.2
 FULL_SECONDS = 2.0  # The pause before a write is tried again on a hub that had no space for it.
 
 
-class Connection:
+class HubConnection:
     """Opens sessions with a hub, and repeats operations that an outage interrupts.
 
     Args:

@@ -18,16 +18,16 @@ _SHIFTS = np.arange(0, 8, 2, dtype=np.uint16).reshape(4, 1, 1)  # Of the entries
 
 
 @dataclasses.dataclass(frozen=True)
-class Codec:
+class DenseCodec:
     """Rounds entries to the nearest value of the dtype `wire`. Blocks of integers have a scale.
 
     In "int2", an entry is a sign and one of its block's two magnitudes, as in `jaxdec.wire.Int2`.
 
-    >>> codec = Codec("int8")
+    >>> codec = DenseCodec("int8")
     >>> message = codec.encode(np.float32([127, 0.4, -2]))
     >>> message.nbytes, codec.decode(message)[:4].tolist()
     (260, [127.0, 0.0, -2.0, 0.0])
-    >>> Codec("int4").block.itemsize
+    >>> DenseCodec("int4").block.itemsize
     132
     """
 
@@ -108,13 +108,13 @@ class Codec:
 class Mean:
     """The weighted mean of encoded updates, which is decoded where it is read.
 
-    >>> codec = Codec("float16")
+    >>> codec = DenseCodec("float16")
     >>> mean = Mean(codec, [codec.encode(np.float32([x, 1])) for x in (2, 6)], weights=[3, 1])
     >>> mean.values(0, 2).tolist()
     [3.0, 1.0]
     """
 
-    codec: Codec
+    codec: DenseCodec
     messages: Sequence[np.ndarray]
     weights: Sequence[float] = (1,)
 

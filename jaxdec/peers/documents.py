@@ -7,9 +7,9 @@ from typing import Any, TypeVar
 
 from jaxdec.errors import ConfigError
 from jaxdec.peers import PROTOCOL, records
-from jaxdec.peers.connection import Connection
-from jaxdec.peers.records import LEASE_SECONDS, Entry, Lease, MessageError, Share
-from jaxdec.peers.session import Session, Stream
+from jaxdec.peers.connection import HubConnection
+from jaxdec.peers.records import LEASE_SECONDS, HistoryEntry, MessageError, PeerLease, Share
+from jaxdec.peers.session import HubStream, Session
 from jaxdec.peers.tasks import all_of, now
 
 T = TypeVar("T")
@@ -21,9 +21,9 @@ _AT_ONCE = 64  # The number of keys that are read concurrently.
 # All runs share these streams. The first two have the layout of NATS's key-value buckets.
 _RUNS = "$KV.jaxdec_runs."
 _LEASES = "$KV.jaxdec_leases."
-RUNS = Stream("KV_jaxdec_runs", (_RUNS + ">",))
-LEASES = Stream("KV_jaxdec_leases", (_LEASES + ">",), lifetime=LEASE_SECONDS)
-TURNS = Stream("jaxdec_turns", ("jaxdec.turns",), lifetime=TURN_SECONDS)
+RUNS = HubStream("KV_jaxdec_runs", (_RUNS + ">",))
+LEASES = HubStream("KV_jaxdec_leases", (_LEASES + ">",), lifetime=LEASE_SECONDS)
+TURNS = HubStream("jaxdec_turns", ("jaxdec.turns",), lifetime=TURN_SECONDS)
 
 
 def subjects_of(member: str) -> list[str]:
@@ -31,7 +31,7 @@ def subjects_of(member: str) -> list[str]:
     return ["jaxdec.>", "$JS.>", "$O.>", "_INBOX.>", f"{_RUNS}>", f"{_LEASES}{member}.>"]
 
 
-async def run_names(connection: Connection) -> list[str]:
+async def run_names(connection: HubConnection) -> list[str]:
     """Returns the names of the runs on a hub."""
     found = await connection.run(lambda x: x.inspect(RUNS, f"{_RUNS}*.protocol"))
     return [subject.removeprefix(_RUNS).partition(".")[0] for subject in found.subjects]
@@ -49,14 +49,16 @@ class Documents:
         message would keep the server from freeing the file that it shares with old updates.
     """
 
-    def __init__(self, connection: Connection, run: str):
+    def __init__(self, connection: HubConnection, run: str):
         self.connection = connection
         self.run = run
-        self._counter = Stream(f"jaxdec_blocks_{run}", (f"jaxdec.blocks.{run}",))
+        self._counter = HubStream(f"jaxdec_blocks_{run}", (f"jaxdec.blocks.{run}",))
         subjects = f"$O.jaxdec_models_{run}.C.>", f"$O.jaxdec_models_{run}.M.>"
-        self.files = Stream(f"OBJ_jaxdec_models_{run}", subjects, is_bulk=True)
-        self.updates = Stream(f"jaxdec_updates_{run}", (f"jaxdec.updates.{run}.>",), is_bulk=True)
-        self.tallies = Stream(f"jaxdec_tallies_{run}", (f"jaxdec.tallies.{run}.>",))
+        self.files = HubStream(f"OBJ_jaxdec_models_{run}", subjects, is_bulk=True)
+        self.updates = HubStream(
+            f"jaxdec_updates_{run}", (f"jaxdec.updates.{run}.>",), is_bulk=True
+        )
+        self.tallies = HubStream(f"jaxdec_tallies_{run}", (f"jaxdec.tallies.{run}.>",))
         self._own = self.files, self.updates, self.tallies, self._counter
 
     @property
@@ -84,7 +86,7 @@ class Documents:
 
         await self.connection.run(delete)
 
-    async def clear(self, *streams: Stream) -> None:
+    async def clear(self, *streams: HubStream) -> None:
         """Deletes all messages of some streams."""
 
         async def clear(session: Session) -> None:
@@ -93,7 +95,7 @@ class Documents:
 
         await self.connection.run(clear)
 
-    async def lacking(self, stream: Stream, subject: str, pieces: Iterable[int]) -> list[int]:
+    async def lacking(self, stream: HubStream, subject: str, pieces: Iterable[int]) -> list[int]:
         """Returns the numbers among `pieces` that the hub does not have under a subject."""
         listed = await self.connection.run(lambda x: x.inspect(stream, f"{subject}.*"))
         found = {*listed.subjects}
@@ -173,21 +175,24 @@ class Documents:
         """Returns the value of the data counter."""
         return (await self.connection.run(lambda x: x.inspect(self._counter))).revision
 
-    async def lease(self, peer: str) -> Lease | None:
+    async def lease(self, peer: str) -> PeerLease | None:
         """Returns a peer's lease, or None if it has no valid one."""
         found = await self.connection.run(lambda x: x.read(LEASES, self._lease_of(peer)))
         with contextlib.suppress(MessageError):
-            if found is not None and (lease := records.parse(Lease, found.content)).peer == peer:
+            if (
+                found is not None
+                and (lease := records.parse(PeerLease, found.content)).peer == peer
+            ):
                 return lease
         return None
 
-    async def leases(self) -> list[Lease]:
+    async def leases(self) -> list[PeerLease]:
         """Returns the leases of all live peers."""
         listed = await self.connection.run(lambda x: x.inspect(LEASES, self._lease_of("*.*")))
         peers = [x.removeprefix(_LEASES).rpartition(".")[0] for x in listed.subjects]
         return [each for each in await _gather(self.lease, peers) if each is not None]
 
-    async def renew(self, lease: Lease) -> None:
+    async def renew(self, lease: PeerLease) -> None:
         """Writes this peer's lease."""
         content = records.encode(lease)
         await self.connection.run(lambda x: x.write(self._lease_of(lease.peer), content))
@@ -207,10 +212,10 @@ class Documents:
         found = await _gather(lambda key: self.read(Share, key), keys)
         return [share for share, _ in found if share is not None]
 
-    async def history(self, first: int, end: int) -> list[Entry]:
+    async def history(self, first: int, end: int) -> list[HistoryEntry]:
         """Returns the entries from `first` until before `end`, which excludes the newest one."""
         keys = [f"history.{i}" for i in range(first, end)]
-        found = await _gather(lambda key: self.read(Entry, key), keys)
+        found = await _gather(lambda key: self.read(HistoryEntry, key), keys)
         return [entry for entry, _ in found if entry is not None]
 
 

@@ -17,13 +17,13 @@ from jaxdec.peers.member import Member
 from jaxdec.peers.messages import Header, Spec
 from jaxdec.peers.messenger import Messenger
 from jaxdec.peers.plan import Plan
-from jaxdec.peers.records import Saving, Span
+from jaxdec.peers.records import ByteSpan, Saving
 
 SHARED_BYTES = 2**20  # Less is sent sooner by one member, who need not wait for an agreed round.
 _COMMON: tuple[Part, ...] = ("common",)
 
 
-class Layout:
+class StateMessageLayout:
     """The message in which a run's state travels.
 
     Attributes:
@@ -40,11 +40,13 @@ class Layout:
         sizes = (messages.size([spec]) - messages.ALIGNMENT for spec in self.specs)
         ends = itertools.pairwise(itertools.accumulate(sizes, initial=messages.ALIGNMENT))
         self._labels = [label for label in learner.state_parts() if label in self.parts]
-        self._arrays = [Span(*x) for x, y in zip(ends, self._labels, strict=True) if y == "common"]
-        spans = list[Span]()
+        self._arrays = [
+            ByteSpan(*x) for x, y in zip(ends, self._labels, strict=True) if y == "common"
+        ]
+        spans = list[ByteSpan]()
         for array in self._arrays:
             start = spans.pop().start if spans and spans[-1].stop == array.start else array.start
-            spans.append(Span(start, array.stop))
+            spans.append(ByteSpan(start, array.stop))
         pays = sum(span.stop - span.start for span in spans) >= SHARED_BYTES
         self.common = tuple(span for span in spans if pays and span.stop > span.start)
 
@@ -77,7 +79,9 @@ class Donor:
     The argument `applied` is always the round after which the learner's state continues.
     """
 
-    def __init__(self, messenger: Messenger, learner: Learner, observer: Observer, layout: Layout):
+    def __init__(
+        self, messenger: Messenger, learner: Learner, observer: Observer, layout: StateMessageLayout
+    ):
         self._messenger = messenger
         self._peer = messenger.peer
         self._learner = learner

@@ -8,7 +8,7 @@ from jaxdec.peers.learner import Learner, Observer
 from jaxdec.peers.member import Member
 from jaxdec.peers.messages import Header
 from jaxdec.peers.messenger import Messenger
-from jaxdec.peers.records import Record, Span
+from jaxdec.peers.records import ByteSpan, RunState
 
 
 class Ending:
@@ -29,7 +29,7 @@ class Ending:
         self._sizes = sizes
         self._contributed = set[str]()  # The uploads of which this peer has sent its share.
 
-    def offer(self, record: Record, taken: int) -> None:
+    def offer(self, record: RunState, taken: int) -> None:
         """Offers the part of this peer's model that the others do not have."""
         for fragment, steps in enumerate(self._averaging.unsent_steps(taken)):
             cycles = self._averaging.plan.cycles(steps)
@@ -38,7 +38,7 @@ class Ending:
         path, _ = self._messenger.write(header, self._averaging.unshared())
         self._messenger.offer(record.round, path)
 
-    def store(self, record: Record, patience: float, weight: float) -> None:
+    def store(self, record: RunState, patience: float, weight: float) -> None:
         """Averages the members' models, and uploads the result. This peer's has `weight`."""
         messenger = self._messenger
         self._averaging.finish_last_round()
@@ -56,7 +56,7 @@ class Ending:
         common = sum(1 for _ in self._learner.model()) - len(mean)
         model = itertools.chain(itertools.islice(self._learner.model(), common), mean)
         path, specs = messenger.write(Header(record.round), model)
-        spans = [Span(0, messages.size(specs[:common]))] if common else []
+        spans = [ByteSpan(0, messages.size(specs[:common]))] if common else []
         messenger.result(messenger.peer.call(Member.upload, path, record.step, True, spans))
 
     def _statistics(self, count: int, weight: float) -> final_model.Statistics:
@@ -68,7 +68,7 @@ class Ending:
             unchecked.add(peer.id)
         return final_model.Statistics(count, weights, unchecked)
 
-    def contribute(self, record: Record) -> None:
+    def contribute(self, record: RunState) -> None:
         """Uploads a share of the final parameters, if the last round has given them to all."""
         if not self._averaging.poll_last_round(record):
             return

@@ -2,13 +2,13 @@
 
 from typing import Any, NamedTuple
 
-from jaxdec.peers.records import Record
+from jaxdec.peers.records import RunState
 
 
 class Changed(NamedTuple):
     """The run has a new record, or none if the hub has lost it."""
 
-    record: Record | None
+    record: RunState | None
 
 
 class Note(NamedTuple):

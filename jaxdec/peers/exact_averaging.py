@@ -9,7 +9,7 @@ from typing import Any
 
 from jaxdec.peers import slices
 from jaxdec.peers.learner import Arrays, DenseLearner, Encoded, OuterStep
-from jaxdec.peers.records import Record, Tally
+from jaxdec.peers.records import RunState, Tally
 from jaxdec.peers.tallied_averaging import TalliedAveraging
 from jaxdec.peers.tallies import Sharing
 
@@ -39,10 +39,10 @@ class ExactAveraging(TalliedAveraging):
     def included(self, averaged: Sequence[str]) -> Sequence[str]:
         return self._latest_peers
 
-    def start_last_round(self, record: Record, taken: int, patience: float) -> None:
+    def start_last_round(self, record: RunState, taken: int, patience: float) -> None:
         self.start(record, taken, patience)
 
-    def poll_last_round(self, record: Record) -> bool:
+    def poll_last_round(self, record: RunState) -> bool:
         self.apply(record, math.inf)
         return not (self._running or self.is_lost)
 
@@ -53,11 +53,11 @@ class ExactAveraging(TalliedAveraging):
     def _size(self, fragment: int) -> int:
         return self._learner.update_bytes(fragment)
 
-    def _fragments(self, record: Record, round_: int) -> Sequence[int]:
+    def _fragments(self, record: RunState, round_: int) -> Sequence[int]:
         is_last = round_ == record.final_round
         return range(self.plan.fragments) if is_last else super()._fragments(record, round_)
 
-    def _new_job(self, record: Record, round_: int) -> Sharing:
+    def _new_job(self, record: RunState, round_: int) -> Sharing:
         is_last = round_ == record.final_round
         rate, momentum = self._learner.outer_rates(self.plan)
         # The momentum repeats a stale update η / (1 − μ) times before its peer can correct it.

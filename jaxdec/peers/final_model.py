@@ -10,7 +10,7 @@ import numpy as np
 from jaxdec.peers import messages, outliers
 from jaxdec.peers.learner import Arrays
 from jaxdec.peers.messenger import Fetch, Messenger
-from jaxdec.peers.records import MessageError, Record
+from jaxdec.peers.records import MessageError, RunState
 
 AT_ONCE = 8  # The most models that are fetched at once, each on its sender's uplink.
 GRACE_SECONDS = 3.0
@@ -32,7 +32,7 @@ class Statistics(NamedTuple):
 
 def mean(
     messenger: Messenger,
-    record: Record,
+    record: RunState,
     offered: Arrays,
     patience: float,
     largest_update: float,

@@ -13,7 +13,7 @@ from jaxdec.peers.learner import Arrays, GossipLearner, Observer
 from jaxdec.peers.messages import Header
 from jaxdec.peers.messenger import Fetch, Messenger
 from jaxdec.peers.plan import Plan
-from jaxdec.peers.records import LAG, MessageError, Record
+from jaxdec.peers.records import LAG, MessageError, RunState
 from jaxdec.peers.work import Account
 
 MAX_LATE = 2  # The most fetches that go on after their round, each from another partner.
@@ -30,7 +30,7 @@ def partner_of(peer: str, members: Sequence[str], round_: int) -> str | None:
 
 
 @dataclasses.dataclass(eq=False)
-class _Exchange:
+class _PendingOuterStep:
     """An outer step that is not yet settled, or whose fetch is not yet mixed in."""
 
     round: int
@@ -74,12 +74,12 @@ class GossipAveraging(Averaging):
         self._late = LateUpdates(messenger, learner, observer, account)
         self._learner = learner
         self._observer = observer
-        self._running: list[_Exchange] = []
+        self._running: list[_PendingOuterStep] = []
         self._in_time: dict[str, bool] = {}  # Of each partner's latest fetch, the newest last.
         self._slow_senders = set[str]()  # The partners whose models take longer than their rounds.
         self.stale: set[int] = set()
 
-    def start(self, record: Record, taken: int, patience: float) -> None:
+    def start(self, record: RunState, taken: int, patience: float) -> None:
         """Takes the outer step of the record's round after `taken` steps, and starts its fetch."""
         messenger = self._messenger
         round_ = record.round
@@ -99,7 +99,7 @@ class GossipAveraging(Averaging):
             messenger.offer(round_, path)
         self._observer.journal("outer_step", fragment=fragment, momentum=momentum)
         weight = 1.0 if fragment in self.stale else 0.5
-        new = _Exchange(round_, fragment, taken + self.plan.delay, own, weight)
+        new = _PendingOuterStep(round_, fragment, taken + self.plan.delay, own, weight)
         late = [x for x in self._running if x.is_settled and x.weight]
         for outlier in record.outliers:
             messenger.leave_out(outlier)
@@ -122,14 +122,14 @@ class GossipAveraging(Averaging):
                 earlier.weight = 1 / (1 / earlier.weight + 2)
         self._running.append(new)
 
-    def _is_slow(self, partner: str, record: Record) -> bool:
+    def _is_slow(self, partner: str, record: RunState) -> bool:
         """Returns whether a partner's model, or one of its steps, takes longer than a round."""
         if partner in self._slow_senders:
             return True
         own = record.speeds.get(self._messenger.peer.id, 1.0)
         return record.speeds.get(partner, own) * self.plan.length(record.round) < own
 
-    def _note_work(self, record: Record, fragment: int, taken: int, partner: str | None) -> None:
+    def _note_work(self, record: RunState, fragment: int, taken: int, partner: str | None) -> None:
         """Counts the steps since the fragment's last exchange. Stale ones go to the partner."""
         steps = self.unsent_steps(taken)[fragment]
         missed = (record.round - self._exchanged_in[fragment]) / self.plan.fragments - 1
@@ -156,7 +156,7 @@ class GossipAveraging(Averaging):
     def unsent_steps(self, taken: int) -> list[int]:
         return [taken - before for before in self._exchanged_after]
 
-    def apply(self, record: Record, taken: float) -> None:
+    def apply(self, record: RunState, taken: float) -> None:
         for exchange in list(self._running):
             if record.round >= exchange.round + self.plan.delay_rounds or record.is_last:
                 exchange.due = 0
@@ -175,7 +175,7 @@ class GossipAveraging(Averaging):
         """Returns whether a round may open after `taken` steps. It ends the wait for a fetch."""
         return not self.holds_up(taken)
 
-    def prepare(self, record: Record, missed: int, taken: int) -> None:
+    def prepare(self, record: RunState, missed: int, taken: int) -> None:
         """Applies what precedes the record's round. Missed rounds can make the model stale."""
         if missed >= LAG:
             self.stale = set(range(self.plan.fragments))
@@ -209,7 +209,7 @@ class GossipAveraging(Averaging):
     def unshared(self) -> Arrays:
         return [*self._learner.model()]
 
-    def _settle(self, exchange: _Exchange) -> None:
+    def _settle(self, exchange: _PendingOuterStep) -> None:
         self._learner.settle(exchange.fragment)
         self._observer.journal("settled", fragment=exchange.fragment)
         exchange.is_settled = True
@@ -217,7 +217,7 @@ class GossipAveraging(Averaging):
             self._in_time.pop(exchange.partner, None)
             self._in_time[exchange.partner] = exchange.fetch.has_arrived
 
-    def _mix(self, exchange: _Exchange, record: Record) -> None:
+    def _mix(self, exchange: _PendingOuterStep, record: RunState) -> None:
         if exchange.fetch is None or exchange.partner is None:
             return
         if record.round == exchange.round:

@@ -157,7 +157,7 @@ class Hub:
         if {each.stem for each in self.folder.iterdir()} - {"tls", "hub", "lost+found"}:
             raise ConfigError(f"--store={self.folder} has other files; use a new or empty folder")
         self.folder.chmod(0o700)
-        identity = certificates.Identity()
+        identity = certificates.KeyAndCertificate()
         _write(self.folder / "tls.pem", identity.pem.decode())
         members = {FIRST_MEMBER: secrets.token_hex(24)}
         settings = {"format": FORMAT, "certificate": identity.certificate, "members": members}

@@ -15,12 +15,12 @@ import numpy as np
 
 from jaxdec.errors import ConfigError
 from jaxdec.peers import UNRECORDED_PROTOCOL, offers, options
-from jaxdec.peers.donating import Layout
+from jaxdec.peers.donating import StateMessageLayout
 from jaxdec.peers.learner import Arrays, Learner, Observer
 from jaxdec.peers.member import Member, Revival
 from jaxdec.peers.messenger import POLL_SECONDS, Messenger
 from jaxdec.peers.plan import Plan
-from jaxdec.peers.records import LEASE_SECONDS, Lease, MessageError, Record, Stored
+from jaxdec.peers.records import LEASE_SECONDS, MessageError, PeerLease, RunState, Stored
 from jaxdec.peers.state_copy import Order
 
 BACKOFF_SECONDS = 64.0  # Per joiner, the longest pause before a state is asked for again.
@@ -70,7 +70,12 @@ class Joiner:
     """
 
     def __init__(
-        self, messenger: Messenger, plan: Plan, learner: Learner, observer: Observer, layout: Layout
+        self,
+        messenger: Messenger,
+        plan: Plan,
+        learner: Learner,
+        observer: Observer,
+        layout: StateMessageLayout,
     ):
         self._messenger = messenger
         self._peer = messenger.peer
@@ -85,7 +90,7 @@ class Joiner:
         self._failed_at = -math.inf
         self.needs_from = 0
 
-    def poll(self) -> tuple[Record | None, list[Lease], list[Lease]]:
+    def poll(self) -> tuple[RunState | None, list[PeerLease], list[PeerLease]]:
         """Returns the record, the other peers that are not stuck, and those that keep up."""
         others = [x for x in self._messenger.others() if x.phase != "stuck"]
         record = self._peer.record
@@ -96,7 +101,7 @@ class Joiner:
         self._generation = generation
         return record, others, donors
 
-    def is_deserted(self, record: Record | None) -> bool:
+    def is_deserted(self, record: RunState | None) -> bool:
         """Returns whether the latest polls show that no peer is left to continue the run."""
         # Count polls instead of seconds, because leases vanish while the hub is down.
         return not (record and record.members) or self._lonely_polls * POLL_SECONDS > LEASE_SECONDS
@@ -119,7 +124,7 @@ class Joiner:
             self._messenger.pause()
 
     def _attempt(
-        self, own: Own, record: Record | None, others: list[Lease], donors: list[Lease]
+        self, own: Own, record: RunState | None, others: list[PeerLease], donors: list[PeerLease]
     ) -> Joined | None:
         usable = [x for x in record.checkpoints if x not in self._unusable] if record else []
         stored = usable[-1] if usable and usable[-1].step > own.step else None
@@ -137,12 +142,14 @@ class Joiner:
             else None
         )
 
-    def _tolerance(self, record: Record) -> int:
+    def _tolerance(self, record: RunState) -> int:
         """Returns by how many steps the positions of two peers that keep up can differ."""
         local_steps = max(self._plan.with_timing(record.timing).local_steps, self._plan.block_steps)
         return 2 * local_steps * max(math.ceil(len(record.members) / self._plan.nodes), 1)
 
-    def _copy(self, own: Own, record: Record, donors: list[Lease], joiners: int) -> Joined | None:
+    def _copy(
+        self, own: Own, record: RunState, donors: list[PeerLease], joiners: int
+    ) -> Joined | None:
         if self._has_first_state(own, record):
             self._learner.settle_all()
             self._observer.journal("matched", round=record.round)
@@ -175,13 +182,13 @@ class Joiner:
         is_fresh = not self._plan.copies_inner
         return Joined(record.generation, header.round, donor.step, is_fresh=is_fresh)
 
-    def _has_first_state(self, own: Own, record: Record) -> bool:
+    def _has_first_state(self, own: Own, record: RunState) -> bool:
         """Returns whether the peer can begin as the first ones did, and apply the rounds since."""
         if own.digest is None or own.digest != record.first_state:
             return False
         return record.round <= 1 + own.cheap_rounds and record.kept_from <= 2
 
-    def _order(self, record: Record, donor: Lease, others: list[str]) -> Order:
+    def _order(self, record: RunState, donor: PeerLease, others: list[str]) -> Order:
         layout = self._layout
         # A donor that has failed is chosen only after all others have.
         is_last_resort = not others or self._failures[donor.peer] > 0
@@ -208,7 +215,7 @@ class Joiner:
         else:
             self._learner.load_outer_state(arrays)
 
-    def _check_origin(self, own: Own, record: Record) -> None:
+    def _check_origin(self, own: Own, record: RunState) -> None:
         """Refuses a restored model that would be dropped, or would replace the run's."""
         if own.is_restored and own.origin != record.origin:
             raise ConfigError(
@@ -218,7 +225,7 @@ class Joiner:
             )
 
     def _revive(
-        self, own: Own, record: Record | None, stored: Stored | None, donors: list[Lease]
+        self, own: Own, record: RunState | None, stored: Stored | None, donors: list[PeerLease]
     ) -> Joined | None:
         step = own.step
         arrays: Arrays = ()
@@ -253,7 +260,7 @@ class Joiner:
         is_fresh = stored is not None and not self._plan.copies_inner
         return Joined(new.generation, new.round, step, is_fresh)
 
-    def _explain(self, old: Record, resuming: str, step: int, donors: list[Lease]) -> None:
+    def _explain(self, old: RunState, resuming: str, step: int, donors: list[PeerLease]) -> None:
         if donors:
             self._messenger.warn(f"the other peers have only reached step {old.step}; {resuming}")
         elif step < old.step - self._tolerance(old):

@@ -16,7 +16,7 @@ from jaxdec.peers.learner import Arrays, GossipLearner, Observer
 from jaxdec.peers.member import Member
 from jaxdec.peers.messages import Header, Spec
 from jaxdec.peers.messenger import Fetch, Messenger
-from jaxdec.peers.records import Late, MessageError, Record
+from jaxdec.peers.records import Late, MessageError, RunState
 from jaxdec.peers.work import Account
 
 
@@ -55,7 +55,7 @@ class LateUpdates:
         self._offered.append(_Offered(late, steps, peer.call(Member.offer_late, late, path)))
         self._observer.journal("late", round=round_, fragment=fragment)
 
-    def fetch(self, record: Record, fragment: int, specs: list[Spec], patience: float) -> None:
+    def fetch(self, record: RunState, fragment: int, specs: list[Spec], patience: float) -> None:
         """Starts to fetch the new updates of a fragment that the record lists for this peer."""
         for late in record.late:
             is_mine = late.reader == self._messenger.peer.id and late.fragment == fragment

@@ -6,9 +6,9 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 import numpy as np
 
-from jaxdec.peers.dense import Codec, Mean
+from jaxdec.peers.dense import DenseCodec, Mean
 from jaxdec.peers.plan import Plan
-from jaxdec.peers.records import Entry
+from jaxdec.peers.records import HistoryEntry
 
 Arrays = Sequence[np.ndarray]
 # Of a state. All members have the same "common" arrays once they have applied the same rounds. A
@@ -131,7 +131,7 @@ class DenseLearner(Learner, Protocol):
     its futures there.
     """
 
-    codec: Codec
+    codec: DenseCodec
 
     def update_bytes(self, fragment: int) -> int:
         """Returns the length of an update."""
@@ -182,7 +182,7 @@ class Observer(Protocol):
     def journal(self, event: str, **fields: Any) -> None:
         """Records something that changed or copied the model."""
 
-    def log(self, entry: Entry) -> None:
+    def log(self, entry: HistoryEntry) -> None:
         """Receives the next entry of the run's history."""
 
     def reached(self, step: int) -> bool:

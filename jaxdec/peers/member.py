@@ -15,31 +15,31 @@ from rich.filesize import decimal
 
 from jaxdec.errors import ConfigError, HostsError, PeerTimeoutError
 from jaxdec.peers import PROTOCOL, disk, events, invitation, links, node_indices, opening
-from jaxdec.peers.connection import Connection
+from jaxdec.peers.connection import HubConnection
 from jaxdec.peers.documents import TURN_SECONDS, Documents
 from jaxdec.peers.offers import Key, Offers, late_number
 from jaxdec.peers.options import Options
 from jaxdec.peers.pieces import Pieces
 from jaxdec.peers.records import (
-    Entry,
+    ByteSpan,
+    HistoryEntry,
     Late,
-    Lease,
     MessageError,
+    PeerLease,
     Phase,
-    Record,
+    RunState,
     Share,
-    Span,
     Speed,
+    StepCounts,
     Stored,
     Tally,
     Upload,
-    Work,
 )
 from jaxdec.peers.run_record import RunRecord
 from jaxdec.peers.session import Dialer, Session
 from jaxdec.peers.state_copy import Order, StateCopy
 from jaxdec.peers.stored_models import KEPT_CHECKPOINTS, OVERHEAD, StoredModels
-from jaxdec.peers.tallies import Mark, Sharing
+from jaxdec.peers.tallies import Sharing, UpdateDeclaration
 from jaxdec.peers.tasks import all_of, first_of, now, repeat
 from jaxdec.peers.transfers import FetchError, Transfers
 from jaxdec.peers.update_log import UpdateLog
@@ -56,7 +56,7 @@ UPDATES_SHARE = 0.25  # The share of a run's space that holds the updates of pas
 
 
 class Report(TypedDict, total=False):
-    """The fields of a `Lease` that the training loop sets."""
+    """The fields of a `PeerLease` that the training loop sets."""
 
     phase: Phase
     generation: int
@@ -68,7 +68,7 @@ class Report(TypedDict, total=False):
     usual_update: float
     largest_update: float
     speed: Speed
-    work: Work
+    work: StepCounts
     examples: int
     needs_from: int
 
@@ -128,7 +128,7 @@ class Member:
         self._random = generator
         self._id = f"{dialer.member}.{self._new_name()}"
         self._changed = asyncio.Event()
-        documents = Documents(Connection(dialer, self._prepare), options.run)
+        documents = Documents(HubConnection(dialer, self._prepare), options.run)
         self._documents = documents
         run_id = options.run_id or self._new_name() + self._new_name()
         self._run_record = RunRecord(documents, run_id, lambda record: emit(events.Changed(record)))
@@ -141,7 +141,7 @@ class Member:
         )
         self._updates = UpdateLog(documents, self._run_record, self._pieces, self._id, self._warn)
         certificate = self._transfers.identity.certificate
-        self._lease = Lease(
+        self._lease = PeerLease(
             self._id,
             options.name,
             certificate,
@@ -176,7 +176,7 @@ class Member:
                 self._warn(disk.FULL)
         await self._documents.watch(session, self._changed)
 
-    async def start(self) -> tuple[Lease, str]:
+    async def start(self) -> tuple[PeerLease, str]:
         """Connects, takes a lease and a node index, and returns the lease and the run's id."""
         await all_of(*(connection.open(START_SECONDS) for connection in self._connections))
         await first_of(self._introduce(), self._reconnect())
@@ -353,11 +353,11 @@ class Member:
                 f"{decimal(needs.checkpoint)}, so it keeps {kept}; give the peers workdirs"
             )
 
-    async def others(self) -> list[Lease]:
+    async def others(self) -> list[PeerLease]:
         """Returns the leases of the other peers."""
         return [lease for lease in await self._documents.leases() if lease.peer != self._id]
 
-    async def lease(self, peer: str) -> Lease | None:
+    async def lease(self, peer: str) -> PeerLease | None:
         """Returns a peer's lease, or None if it has left."""
         return await self._documents.lease(peer)
 
@@ -374,25 +374,27 @@ class Member:
         record = self._run_record.record
         return value - record.first_claim if record and record.generation == generation else None
 
-    async def history(self, first: int, end: int) -> list[Entry]:
+    async def history(self, first: int, end: int) -> list[HistoryEntry]:
         """Returns entries of the run's history. See `Documents.history`."""
         return await self._documents.history(first, end)
 
-    async def revive(self, start: Revival) -> Record | None:
+    async def revive(self, start: Revival) -> RunState | None:
         """Starts a generation with only this peer, and returns its record.
 
         Returns None if another peer was first, or if the hub has got a later checkpoint meanwhile.
         """
         await self._run_record.refresh()
         first_claim = await self._documents.claimed() + 1 - start.block
-        made = list[Record]()
+        made = list[RunState]()
         # The number is random, so that it also differs from those on a store that was lost.
         generation = 1 + self._random.getrandbits(40)
 
-        def change(old: Record | None) -> Record | None:
+        def change(old: RunState | None) -> RunState | None:
             if (old and old.generation) != start.after:
                 return None
-            new = Record(start.steps, start.step, generation, first_claim, 0, self._id, (self._id,))
+            new = RunState(
+                start.steps, start.step, generation, first_claim, 0, self._id, (self._id,)
+            )
             if not (old and old.round):
                 new = dataclasses.replace(new, first_state=start.digest)
             if old is None:
@@ -414,7 +416,7 @@ class Member:
         await self._documents.clear(self._documents.updates, self._documents.tallies)
         return made[0]
 
-    async def open(self, request: opening.Request) -> None:
+    async def open(self, request: opening.OpeningRequest) -> None:
         """Opens the round after the one in the lease, unless another peer is first."""
         old = self._run_record.record
         own = self._lease
@@ -465,7 +467,7 @@ class Member:
     ) -> str | None:
         """Fetches a model or an update to a file. Returns None, or what is wrong with the peer."""
 
-        def is_awake(lease: Lease) -> bool:
+        def is_awake(lease: PeerLease) -> bool:
             return lease.phase != "stuck" or number >= late_number(0)  # That is already offered.
 
         try:
@@ -478,7 +480,7 @@ class Member:
         """Copies the run's state to a file. Returns None, or what is wrong with the donor."""
         generation = self._run_record.record and self._run_record.record.generation
 
-        def is_awake(lease: Lease) -> bool:
+        def is_awake(lease: PeerLease) -> bool:
             record = self._run_record.record
             return record is not None and not record.is_last and record.is_followed_by(lease)
 
@@ -507,7 +509,7 @@ class Member:
         """Gets this peer's update into a round. See `UpdateLog.deliver`."""
         return await self._updates.deliver(job)
 
-    async def release(self, job: Sharing, mark: Mark) -> None:
+    async def release(self, job: Sharing, mark: UpdateDeclaration) -> None:
         """Lets a delivery begin. See `UpdateLog.release`."""
         self._updates.release(job, mark)
 
@@ -529,7 +531,12 @@ class Member:
         return None
 
     async def upload(
-        self, path: str, step: int, is_result: bool, common: Sequence[Span] = (), round_: int = 0
+        self,
+        path: str,
+        step: int,
+        is_result: bool,
+        common: Sequence[ByteSpan] = (),
+        round_: int = 0,
     ) -> bool:
         """Uploads a checkpoint or the final model, and deletes the file. See `StoredModels`."""
         upload = Upload(f"{step}-{self._new_name()}", self._id, self._lease.generation)
@@ -566,7 +573,7 @@ class Member:
         """Records that all peers have left, so that the next one resumes without waiting."""
         own = self._lease
 
-        def change(old: Record | None) -> Record | None:
+        def change(old: RunState | None) -> RunState | None:
             is_same = old and old.generation == own.generation and old.members
             return dataclasses.replace(old, members=()) if old and is_same else None
 

@@ -118,7 +118,7 @@ def _is_finite(array: np.ndarray) -> bool:
     return array.dtype.kind in "iub" or bool(np.isfinite(array).all())
 
 
-class Request(NamedTuple):
+class BytesRequest(NamedTuple):
     """Asks a peer for `length` bytes of a message, from `offset` on.
 
     `number` is the round of a model. With `is_state`, it is a joiner's name for a copy of the
@@ -134,7 +134,7 @@ class Request(NamedTuple):
         return _REQUEST.pack(FORMAT, *self)
 
     @classmethod
-    def parse(cls, content: bytes) -> "Request":
+    def parse(cls, content: bytes) -> "BytesRequest":
         """Returns the request in `content`, or raises `MessageError`."""
         if len(content) != REQUEST_BYTES or _REQUEST.unpack(content)[0] != FORMAT:
             raise MessageError(f"it is not a request of format {FORMAT}")

@@ -11,7 +11,7 @@ from jaxdec.peers.learner import Arrays, Observer
 from jaxdec.peers.member import Member
 from jaxdec.peers.messages import Header, Spec
 from jaxdec.peers.peer import Peer
-from jaxdec.peers.records import Lease, MessageError, Stored
+from jaxdec.peers.records import MessageError, PeerLease, Stored
 from jaxdec.peers.state_copy import Order
 
 T = TypeVar("T")
@@ -104,7 +104,7 @@ class Messenger:
         call = self.peer.call(Member.download, stored, messages.size(specs), path)
         return Fetch(self, specs, path, call).read()[1]
 
-    def others(self) -> list[Lease]:
+    def others(self) -> list[PeerLease]:
         """Returns the leases of the other peers."""
         leases = self.result(self.peer.call(Member.others))
         self._names |= {x.peer: f"{x.name} ({x.peer})" for x in leases}

@@ -18,7 +18,7 @@ from nats.js import api, errors
 from jaxdec.errors import ConfigError, HostsError
 from jaxdec.peers import certificates
 from jaxdec.peers.invitation import Invitation
-from jaxdec.peers.session import Contents, Handler, HubFullError, Message, Stream
+from jaxdec.peers.session import Handler, HubFullError, HubStream, Message, StreamContents
 from jaxdec.peers.tasks import now, spawn
 
 T = TypeVar("T")
@@ -213,7 +213,7 @@ class NatsSession:
 
         return await self._call(attempt())
 
-    async def create(self, stream: Stream) -> None:
+    async def create(self, stream: HubStream) -> None:
         if await self._if_found(self._streams.stream_info(stream.name)) is None:
             config = api.StreamConfig(
                 stream.name,
@@ -226,7 +226,7 @@ class NatsSession:
             )
             await self._call(self._streams.add_stream(config))
 
-    async def delete(self, stream: Stream) -> None:
+    async def delete(self, stream: HubStream) -> None:
         await self._if_found(self._streams.delete_stream(stream.name))
 
     async def write(
@@ -246,17 +246,21 @@ class NatsSession:
 
         return await self._call(publish())
 
-    async def read(self, stream: Stream, subject: str, start: int | None = None) -> Message | None:
+    async def read(
+        self, stream: HubStream, subject: str, start: int | None = None
+    ) -> Message | None:
         get = self._streams.get_msg(stream.name, start, subject, stream.is_bulk, next=bool(start))
         found = await self._if_found(get)
         return None if found is None else Message(found.data or b"", found.seq or 0)
 
-    async def inspect(self, stream: Stream, pattern: str | None = None) -> Contents:
+    async def inspect(self, stream: HubStream, pattern: str | None = None) -> StreamContents:
         if (found := await self._if_found(self._streams.stream_info(stream.name, pattern))) is None:
-            return Contents()
-        return Contents(sorted(found.state.subjects or ()), found.state.last_seq, found.state.bytes)
+            return StreamContents()
+        return StreamContents(
+            sorted(found.state.subjects or ()), found.state.last_seq, found.state.bytes
+        )
 
-    async def purge(self, stream: Stream, pattern: str) -> None:
+    async def purge(self, stream: HubStream, pattern: str) -> None:
         await self._if_found(self._streams.purge_stream(stream.name, subject=pattern))
 
     async def usage(self) -> tuple[int, int | None]:

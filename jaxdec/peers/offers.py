@@ -7,7 +7,7 @@ import dataclasses
 import os
 from collections.abc import Callable, Iterator
 
-from jaxdec.peers.messages import Reply, Request
+from jaxdec.peers.messages import BytesRequest, Reply
 from jaxdec.peers.tasks import now
 
 HOLD_SECONDS = 1.0  # A request for a message that is not ready waits this long for it.
@@ -19,7 +19,7 @@ _MAX_WANTED = 64
 _SPECIAL = 2**62  # Marks the number of a late update, or of a state after a given round.
 _ROUNDS = 2**40
 
-Key = tuple[bool, int]  # As in `Request`: whether it is a state, and its number.
+Key = tuple[bool, int]  # As in `BytesRequest`: whether it is a state, and its number.
 
 
 def late_number(round_: int) -> int:
@@ -152,7 +152,7 @@ class Offers:
         """Whether no recent model was sent before the next one was ready."""
         return self._newest >= self._prompt + PROMPT_ROUNDS
 
-    async def answer(self, request: Request) -> Reply:
+    async def answer(self, request: BytesRequest) -> Reply:
         """Decides on a request. After `Reply.DATA`, the requested range can be read."""
         is_state, number = key = request.is_state, request.number
         if key not in self._by_key:
@@ -184,7 +184,7 @@ class Offers:
         return number <= self._newest or number >= _SPECIAL
 
     @contextlib.contextmanager
-    def streaming(self, request: Request) -> Iterator[None]:
+    def streaming(self, request: BytesRequest) -> Iterator[None]:
         """Counts a transfer as running during the block, since buffers hide when its reads end."""
         offer = self._by_key[request.is_state, request.number]
         offer.streams += 1
@@ -194,12 +194,12 @@ class Offers:
             offer.streams -= 1
             self._note_end(request, offer)
 
-    def _note_end(self, request: Request, offer: _Offer) -> None:
+    def _note_end(self, request: BytesRequest, offer: _Offer) -> None:
         has_ended = not (offer.is_open or request.is_state)
         if has_ended and 0 <= self._newest - request.number < self.fragments:
             self._prompt = request.number
 
-    def read(self, request: Request) -> bytes:
+    def read(self, request: BytesRequest) -> bytes:
         """Returns the requested bytes, or none if the message was deleted meanwhile."""
         if (offer := self._by_key.get((request.is_state, request.number))) is None:
             return b""

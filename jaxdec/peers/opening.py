@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 from jaxdec.peers import outliers, pacing
 from jaxdec.peers.plan import Plan
-from jaxdec.peers.records import Entry, Late, Lease, Record, Saving, Speed, Timing
+from jaxdec.peers.records import HistoryEntry, Late, PeerLease, RunState, Saving, Speed, Timing
 
 HELD = 64  # For a peer that needs them, the hub keeps up to this many times its usual rounds.
 TIMED_STEPS = 10  # After so many steps, a peer's lease shows how long one takes.
 
 
-class Request(NamedTuple):
+class OpeningRequest(NamedTuple):
     """What a peer's loop asks for when it opens a round.
 
     Attributes:
@@ -38,8 +38,12 @@ class Request(NamedTuple):
 
 
 def next_record(
-    old: Record, request: Request, own: Lease, others: Sequence[Lease], min_peers: int
-) -> Record | None:
+    old: RunState,
+    request: OpeningRequest,
+    own: PeerLease,
+    others: Sequence[PeerLease],
+    min_peers: int,
+) -> RunState | None:
     """Returns the record with which the peer `own` opens the next round, or None if it must wait.
 
     The first round needs `min_peers` members.
@@ -79,7 +83,7 @@ def next_record(
     return dataclasses.replace(new, entries=old.entries + 1, entry=_entry(request.step, members))
 
 
-def swapped(latest: Record | None, old: Record, new: Record) -> Record | None:
+def swapped(latest: RunState | None, old: RunState, new: RunState) -> RunState | None:
     """Returns `new` with the files that the run has got since `old`, or None if it is too late."""
     if latest is None or latest.result is not None:
         return None
@@ -88,29 +92,29 @@ def swapped(latest: Record | None, old: Record, new: Record) -> Record | None:
     return dataclasses.replace(new, checkpoints=latest.checkpoints, uploads=latest.uploads)
 
 
-def _outliers(members: Sequence[Lease], usual: float) -> tuple[str, ...]:
+def _outliers(members: Sequence[PeerLease], usual: float) -> tuple[str, ...]:
     limit = outliers.limit(usual, len(members))
     large = tuple(lease.peer for lease in members if lease.largest_update > limit)
     return large if len(large) < len(members) else ()
 
 
-def _late(members: Sequence[Lease], leases: Sequence[Lease]) -> tuple[Late, ...]:
+def _late(members: Sequence[PeerLease], leases: Sequence[PeerLease]) -> tuple[Late, ...]:
     readers = {lease.peer for lease in members}
     return tuple(late for lease in leases for late in lease.late if late.reader in readers)
 
 
-def _saving(record: Record, has_common: bool) -> Saving:
+def _saving(record: RunState, has_common: bool) -> Saving:
     keeper = next(x for x in (record.opener, *record.members) if x not in record.outliers)
     return Saving(record.round, keeper, has_common and len(record.members) > 1 and record.round > 1)
 
 
-def _speeds(members: Sequence[Lease], own: Lease) -> dict[str, float]:
+def _speeds(members: Sequence[PeerLease], own: PeerLease) -> dict[str, float]:
     """Returns the speeds relative to that of `own`. An unknown one is taken to be the same."""
     known = [lease for lease in members if own.speed_at_work > 0 and lease.speed_at_work > 0]
     return {x.peer: float(f"{x.speed_at_work / own.speed_at_work:.2g}") for x in known}
 
 
-def _kept_from(record: Record, kept_rounds: int, leases: Sequence[Lease]) -> int:
+def _kept_from(record: RunState, kept_rounds: int, leases: Sequence[PeerLease]) -> int:
     """Returns the oldest round to keep. Peers that join or catch up need more than usual."""
     if not kept_rounds:
         return record.kept_from
@@ -119,7 +123,7 @@ def _kept_from(record: Record, kept_rounds: int, leases: Sequence[Lease]) -> int
     return max(needed, record.round - HELD * kept_rounds, record.kept_from)
 
 
-def _timing(record: Record, plan: Plan, leases: Sequence[Lease]) -> Timing | None:
+def _timing(record: RunState, plan: Plan, leases: Sequence[PeerLease]) -> Timing | None:
     if record.final_round or (record.round - 1) % plan.fragments:  # A change begins a cycle.
         return record.timing
     speeds = [speed for lease in leases if (speed := _measured(lease, plan)) is not None]
@@ -128,7 +132,7 @@ def _timing(record: Record, plan: Plan, leases: Sequence[Lease]) -> Timing | Non
     return pacing.retimed(plan.with_timing(record.timing), speeds, record.round) or record.timing
 
 
-def _measured(lease: Lease, plan: Plan) -> Speed | None:
+def _measured(lease: PeerLease, plan: Plan) -> Speed | None:
     """Returns a peer's speed if its link is known. A step that is not yet known lasts for ever."""
     speed = lease.speed
     if speed is None or not (speed.uplink > 0 and speed.downlink > 0):
@@ -140,8 +144,8 @@ def _measured(lease: Lease, plan: Plan) -> Speed | None:
     return dataclasses.replace(speed, step_seconds=seconds)
 
 
-def _entry(step: int, members: Sequence[Lease]) -> Entry:
-    return Entry(
+def _entry(step: int, members: Sequence[PeerLease]) -> HistoryEntry:
+    return HistoryEntry(
         step,
         examples_per_second=sum(lease.examples_per_second for lease in members),
         nodes=tuple(lease.node for lease in members),

@@ -6,8 +6,8 @@ from typing import NamedTuple, TypeVar
 
 from jaxdec.errors import ConfigError, PeerTimeoutError, suggestion
 from jaxdec.peers import disk, documents, run_record
-from jaxdec.peers.connection import Connection
-from jaxdec.peers.records import Lease, Record, Work
+from jaxdec.peers.connection import HubConnection
+from jaxdec.peers.records import PeerLease, RunState, StepCounts
 from jaxdec.peers.session import Dialer, HubFullError
 from jaxdec.peers.work import by_machine, share_of
 
@@ -16,19 +16,21 @@ T = TypeVar("T")
 SECONDS = 60.0
 
 
-class Run(NamedTuple):
+class HubRun(NamedTuple):
     """A run on a hub. It has no record until its first peer is ready to train."""
 
     name: str
-    record: Record | None
-    leases: list[Lease]
+    record: RunState | None
+    leases: list[PeerLease]
     size: int  # The bytes of its checkpoints, final model and updates.
     batch_size: int | None
-    work: dict[tuple[int, str], Work]  # By node and name, also of the peers that have left.
+    work: dict[tuple[int, str], StepCounts]  # By node and name, also of the peers that have left.
 
 
-async def _connected(dialer: Dialer, work: Callable[[Connection, disk.Space], Awaitable[T]]) -> T:
-    await (connection := Connection(dialer)).open()
+async def _connected(
+    dialer: Dialer, work: Callable[[HubConnection, disk.Space], Awaitable[T]]
+) -> T:
+    await (connection := HubConnection(dialer)).open()
     try:
         async with asyncio.timeout(SECONDS):
             if (space := await connection.run(disk.space_of)).is_full:
@@ -40,7 +42,7 @@ async def _connected(dialer: Dialer, work: Callable[[Connection, disk.Space], Aw
         await connection.close()
 
 
-async def read(dialer: Dialer) -> tuple[list[Run], disk.Space]:
+async def read(dialer: Dialer) -> tuple[list[HubRun], disk.Space]:
     """Returns the runs on a hub, and its space.
 
     Raises:
@@ -48,18 +50,18 @@ async def read(dialer: Dialer) -> tuple[list[Run], disk.Space]:
       ConfigError: It refuses the invitation, or a run is from a newer version.
     """
 
-    async def read_run(run: documents.Documents) -> Run:
+    async def read_run(run: documents.Documents) -> HubRun:
         run.check_protocol((await run.read(int, "protocol"))[0])
-        (record, _) = await run.read(Record, "record")
+        (record, _) = await run.read(RunState, "record")
         (terms, _) = await run.read(dict, "terms")
         config = (terms or {}).get("config")
         batch_size = config.get("batch_size") if isinstance(config, dict) else None
         batch_size = batch_size if isinstance(batch_size, int) else None
         leases = await run.leases()
         shares = by_machine([*await run.shares(), *map(share_of, leases)])
-        return Run(run.run, record, leases, await run.size(), batch_size, shares)
+        return HubRun(run.run, record, leases, await run.size(), batch_size, shares)
 
-    async def work(connection: Connection, space: disk.Space) -> tuple[list[Run], disk.Space]:
+    async def work(connection: HubConnection, space: disk.Space) -> tuple[list[HubRun], disk.Space]:
         names = await documents.run_names(connection)
         return [await read_run(documents.Documents(connection, name)) for name in names], space
 
@@ -73,7 +75,7 @@ async def delete(dialer: Dialer, name: str) -> int:
       ConfigError: There is no such run, or it has peers.
     """
 
-    async def work(connection: Connection, space: disk.Space) -> int:
+    async def work(connection: HubConnection, space: disk.Space) -> int:
         if name not in (names := await documents.run_names(connection)):
             raise ConfigError(f"--delete={name!r} is no run on this hub; {suggestion(name, names)}")
         run = documents.Documents(connection, name)

@@ -25,7 +25,7 @@ BACKGROUND_SECONDS = 15e-9
 POLLING = 1.0625  # A peer notices an upload a sixteenth of its duration late.
 
 
-class Work(NamedTuple):
+class Workload(NamedTuple):
     """What a run exchanges.
 
     Attributes:
@@ -55,7 +55,7 @@ class Work(NamedTuple):
         return self.size, partners * self.size
 
 
-class Pace(NamedTuple):
+class ExchangePace(NamedTuple):
     """The chosen exchanges.
 
     Attributes:
@@ -94,7 +94,7 @@ def typical(speeds: Sequence[Speed]) -> Speed:
     )
 
 
-def exchange_seconds(work: Work, speed: Speed, fragments: int) -> tuple[float, float]:
+def exchange_seconds(work: Workload, speed: Speed, fragments: int) -> tuple[float, float]:
     """Returns how long all fragments occupy the busiest link or thread, and how long one takes."""
     sent, received = work.traffic
     requests = ROUND_BYTES + PEER_BYTES * (work.peers if work.kind != "gossip" else 1)
@@ -109,19 +109,19 @@ def exchange_seconds(work: Work, speed: Speed, fragments: int) -> tuple[float, f
 
 
 def choose(
-    work: Work,
+    work: Workload,
     speed: Speed,
     limit: float = math.inf,
     delay: int = 0,
     fragments: int = 1,
     fewest: int = 1,
-) -> Pace:
+) -> ExchangePace:
     """Chooses the exchanges for which the hub sends at most `limit` bytes per hour.
 
     A `delay` above 0 and `fragments` above 1 are kept. Otherwise there are at least `fewest`
     fragments, if the model and the run's length allow it.
 
-    >>> work = Work("exact", 8, steps=960, size=114_000, shares=(1, 0.5, 0.34, 0.3, 0.2))
+    >>> work = Workload("exact", 8, steps=960, size=114_000, shares=(1, 0.5, 0.34, 0.3, 0.2))
     >>> choose(work, Speed(1.0, 0.01, uplink=27e3, downlink=135e3, round_trip=0.1))[:3]
     (10, 4, 5)
     """
@@ -154,10 +154,10 @@ def choose(
     needed, lasts = options[count]
     every = min(needed, longest)
     per_hour = 3600 * work.peers * received / (needed * step)
-    return Pace(every, min(lasts, every), count, needed, per_hour)
+    return ExchangePace(every, min(lasts, every), count, needed, per_hour)
 
 
-def warning(work: Work, pace: Pace) -> str | None:
+def warning(work: Workload, pace: ExchangePace) -> str | None:
     """Returns why training with the chosen exchanges will disappoint, if it will."""
     if pace.local_steps < pace.needed:
         return (
@@ -194,7 +194,7 @@ def retimed(plan: Plan, speeds: Sequence[Speed], round_: int) -> Timing | None:
     if (tuning := plan.tuning) is None or not speeds:
         return None
     shares = [tuning.share] * plan.fragments
-    work = Work(plan.kind, max(plan.nodes, len(speeds)), plan.steps, tuning.size, shares)
+    work = Workload(plan.kind, max(plan.nodes, len(speeds)), plan.steps, tuning.size, shares)
     speed = typical(speeds)
     pace = choose(work, speed, tuning.hub_bytes_per_hour or math.inf, tuning.delay, plan.fragments)
     # A peer can upload less often than the others, but it has to download every round.

@@ -22,7 +22,7 @@ from jaxdec.errors import HostsError
 from jaxdec.peers import events, sidecar
 from jaxdec.peers.member import Member
 from jaxdec.peers.options import Options
-from jaxdec.peers.records import Record
+from jaxdec.peers.records import RunState
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -58,7 +58,7 @@ class Peer:
     def __init__(self, options: Options):
         self.options = options
         self.random = random.Random()
-        self.record: Record | None = None
+        self.record: RunState | None = None
         self.round_trip = 0.0
         self.notes = collections.deque[events.Note]()
         self.wanted = collections.deque[int]()
@@ -103,7 +103,7 @@ class Peer:
         number = next(self._numbers)
         future = Future[T]()
         self._calls[number] = future
-        self._send(sidecar.Call(number, method, args, kwargs))
+        self._send(sidecar.MemberCall(number, method, args, kwargs))
         return future
 
     def result(self, future: Future[T]) -> T:
@@ -185,7 +185,7 @@ class Peer:
             self._process.wait()
         self._reader.join()
 
-    def _send(self, message: Options | sidecar.Call | None) -> None:
+    def _send(self, message: Options | sidecar.MemberCall | None) -> None:
         assert self._process.stdin is not None
         with contextlib.suppress(BrokenPipeError):  # `wait` reports why.
             self._process.stdin.write(sidecar.framed(message))

@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from jaxdec.peers import messages
-from jaxdec.peers.connection import Connection
+from jaxdec.peers.connection import HubConnection
 from jaxdec.peers.records import MessageError
-from jaxdec.peers.session import Stream
+from jaxdec.peers.session import HubStream
 from jaxdec.peers.tasks import cancel_all, now
 
 T = TypeVar("T")
@@ -71,7 +71,7 @@ async def pipelined(
     return min(window * size, FIRST_BYTES)
 
 
-class Part(NamedTuple):
+class FilePiece(NamedTuple):
     """The piece of a file that has the subject `SUBJECT.NUMBER` on the hub."""
 
     subject: str
@@ -79,9 +79,9 @@ class Part(NamedTuple):
     number: int
 
 
-def parts_of(subject: str, path: str, size: int, piece: int) -> list[Part]:
+def parts_of(subject: str, path: str, size: int, piece: int) -> list[FilePiece]:
     """Returns all pieces of a file of `size` bytes."""
-    return [Part(subject, path, i) for i in range(-(-size // piece))]
+    return [FilePiece(subject, path, i) for i in range(-(-size // piece))]
 
 
 class Pieces:
@@ -94,12 +94,13 @@ class Pieces:
       received: The number of bytes downloaded.
     """
 
-    def __init__(self, sending: Sequence[Connection], fetching: Sequence[Connection]):
+    def __init__(self, sending: Sequence[HubConnection], fetching: Sequence[HubConnection]):
         self.sending = sending
         self.fetching = fetching
         self.sent = 0
         self.received = 0
-        self._first_bytes: float = FIRST_BYTES  # An upload begins as the one before has ended.
+        # The next upload starts with the piece size that the previous one reached.
+        self._first_bytes: float = FIRST_BYTES
 
     def piece(self, size: int) -> int:
         """Returns the bytes in each piece of a file of `size` bytes."""
@@ -107,7 +108,7 @@ class Pieces:
 
     async def store(
         self,
-        parts: Sequence[Part],
+        parts: Sequence[FilePiece],
         piece: int,
         give_way: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
@@ -117,7 +118,7 @@ class Pieces:
           HubFullError: The hub has no space for them.
         """
 
-        async def put(lane: int, part: Part) -> float:
+        async def put(lane: int, part: FilePiece) -> float:
             started = now()
             if give_way is not None:
                 await give_way()
@@ -131,10 +132,10 @@ class Pieces:
 
     async def store_shared(
         self,
-        parts: Sequence[Part],
+        parts: Sequence[FilePiece],
         piece: int,
         give_way: Callable[[], Awaitable[None]] | None = None,
-    ) -> list[Part]:
+    ) -> list[FilePiece]:
         """Uploads pieces that other peers wait for, and may write too. The first write holds.
 
         It begins with the last lane, so that a few pieces do not queue behind those of `store`.
@@ -144,7 +145,7 @@ class Pieces:
         """
         first = []
 
-        async def put(lane: int, part: Part) -> float:
+        async def put(lane: int, part: FilePiece) -> float:
             started = now()
             if give_way is not None:
                 await give_way()
@@ -156,7 +157,7 @@ class Pieces:
         return first
 
     async def _put(
-        self, lane: Connection, part: Part, piece: int, after: int | None = None
+        self, lane: HubConnection, part: FilePiece, piece: int, after: int | None = None
     ) -> bool:
         """Uploads one piece, and returns whether the hub has accepted it."""
         with open(part.path, "rb", buffering=0) as file:
@@ -165,14 +166,16 @@ class Pieces:
         self.sent += len(content)
         return stored is not None
 
-    async def fetch(self, stream: Stream, parts: Sequence[Part], size: int, piece: int) -> None:
+    async def fetch(
+        self, stream: HubStream, parts: Sequence[FilePiece], size: int, piece: int
+    ) -> None:
         """Downloads pieces to their places in files of `size` bytes.
 
         Raises:
           MessageError: A piece is missing, or has another size.
         """
 
-        async def get(lane: int, part: Part) -> float:
+        async def get(lane: int, part: FilePiece) -> float:
             started = now()
             subject = f"{part.subject}.{part.number}"
             found = await self.fetching[lane].run(lambda x: x.read(stream, subject))

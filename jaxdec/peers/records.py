@@ -78,7 +78,7 @@ class Timing:
 
 
 @dataclasses.dataclass(frozen=True)
-class Work:
+class StepCounts:
     """What has become of a peer's local steps. The others are still on their way.
 
     Attributes:
@@ -103,7 +103,7 @@ class Share:
     peer: PeerId
     name: str
     node: Node
-    work: Work
+    work: StepCounts
 
 
 @dataclasses.dataclass(frozen=True)
@@ -118,7 +118,7 @@ class Late:
 
 
 @dataclasses.dataclass(frozen=True)
-class Lease:
+class PeerLease:
     """What a peer says about itself. The hub deletes a lease that is not renewed."""
 
     peer: PeerId
@@ -142,7 +142,7 @@ class Lease:
     has_node: bool = True  # Whether `node` is final.
     renewals: Count = 0
     protocol: Count = 1
-    work: Work = Work()
+    work: StepCounts = StepCounts()
     examples: Count = 0  # The size of its dataset, or 0 if that is unknown.
     needs_from: Count = 0  # The oldest round that it has yet to apply, or 0 if there is none.
     is_checked: bool = True  # Whether its updates may be left out for their size.
@@ -160,7 +160,7 @@ class Lease:
 
 
 @dataclasses.dataclass(frozen=True)
-class Entry:
+class HistoryEntry:
     """One point of the run's history."""
 
     step: Count
@@ -182,7 +182,7 @@ class Stored:
 
 
 @dataclasses.dataclass(frozen=True)
-class Span:
+class ByteSpan:
     """The bytes of a file from `start` until before `stop`."""
 
     start: Count
@@ -202,7 +202,7 @@ class Common:
 
     piece: Count
     digest: str
-    spans: tuple[Span, ...] = ()
+    spans: tuple[ByteSpan, ...] = ()
     round: Count = 0
 
 
@@ -229,7 +229,7 @@ class Saving:
 
 
 @dataclasses.dataclass(frozen=True)
-class Record:
+class RunState:
     """The state of a run. It changes only by compare-and-swap.
 
     Attributes:
@@ -269,7 +269,7 @@ class Record:
     members: tuple[PeerId, ...]
     is_last: bool = False
     entries: Count = 0
-    entry: Entry | None = None
+    entry: HistoryEntry | None = None
     checkpoints: tuple[Stored, ...] = ()
     result: Stored | None = None
     final_round: Count = 0
@@ -290,7 +290,7 @@ class Record:
         """Returns the rounds of training between `round_` and this one."""
         return (self.final_round or self.round) - round_ - 1
 
-    def is_followed_by(self, lease: Lease) -> bool:
+    def is_followed_by(self, lease: PeerLease) -> bool:
         """Returns whether a peer keeps up with the run. A live lease alone does not show that."""
         is_recent = self.missed_since(lease.round) < LAG
         return lease.is_current and lease.generation == self.generation and is_recent

@@ -20,7 +20,7 @@ from jaxdec.peers import messages, opening, options, outliers
 from jaxdec.peers.averaging import Averaging
 from jaxdec.peers.blocks import Blocks
 from jaxdec.peers.company import Company
-from jaxdec.peers.donating import Donor, Layout
+from jaxdec.peers.donating import Donor, StateMessageLayout
 from jaxdec.peers.ending import Ending
 from jaxdec.peers.exact_averaging import ExactAveraging
 from jaxdec.peers.gossip_averaging import GossipAveraging
@@ -31,7 +31,7 @@ from jaxdec.peers.messages import Header
 from jaxdec.peers.messenger import POLL_SECONDS, Messenger
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.plan import PATIENCE_SECONDS, ROUND_TRIPS, Kind, Plan
-from jaxdec.peers.records import LAG, MessageError, Phase, Record, Saving, Work
+from jaxdec.peers.records import LAG, MessageError, Phase, RunState, Saving, StepCounts
 from jaxdec.peers.sparse_averaging import SparseAveraging
 from jaxdec.peers.work import Account, by_machine
 
@@ -56,7 +56,7 @@ class Stage(enum.Enum):
 
 
 @dataclasses.dataclass
-class _Round:
+class _CurrentRound:
     """The round that a peer is in.
 
     Attributes:
@@ -73,12 +73,12 @@ class _Round:
     first_step: int
     opened_at: int
     entered: float
-    record: Record | None = None
+    record: RunState | None = None
     gaps: int = 0
     opening: Future[None] | None = None
 
 
-class Rounds:
+class PeerLoop:
     """Trains `learner` as one peer of a run.
 
     Args:
@@ -121,7 +121,7 @@ class Rounds:
 
         self._messenger = messenger = Messenger(peer, observer, plan.fragments, self._serve)
         self._sizes = outliers.Sizes(peer.options.is_checked)
-        self._layout = Layout(plan, learner)
+        self._layout = StateMessageLayout(plan, learner)
         self._joiner = Joiner(messenger, plan, learner, observer, self._layout)
         self._donor = Donor(messenger, learner, observer, self._layout)
         self._averaging = KINDS[plan.kind](
@@ -132,7 +132,7 @@ class Rounds:
         self._blocks = Blocks(peer, plan, 0, self.account)
         self._company = Company(messenger, plan, examples)
 
-        self._round = _Round(number=0, first_step=0, opened_at=0, entered=peer.now())
+        self._round = _CurrentRound(number=0, first_step=0, opened_at=0, entered=peer.now())
         self._position = step  # The run's step, as far as this peer knows.
         self._entries = 0  # The entries of the run's history that the observer has received.
         self._fresh_after: int | None = None  # The steps before the inner optimizer began afresh.
@@ -212,7 +212,7 @@ class Rounds:
                 self._observer.warn(f"the hub has not stored the checkpoint of step {self.step}")
             self._briefly(self._peer.call(Member.vacate), PATIENCE_SECONDS)
 
-    def shares(self) -> dict[tuple[int, str], Work]:
+    def shares(self) -> dict[tuple[int, str], StepCounts]:
         """Returns the work of the run's machines by node and name, or none without an answer."""
         return by_machine(self._briefly(self._peer.call(Member.shares), PATIENCE_SECONDS) or ())
 
@@ -230,7 +230,7 @@ class Rounds:
             self.account.drop_rest(self.taken)
         self.stage = stage
 
-    def _set_timing(self, record: Record | None) -> None:
+    def _set_timing(self, record: RunState | None) -> None:
         plan = self._plan.with_timing(record.timing if record else None)
         if (plan.local_steps, plan.delay) != (self._plan.local_steps, self._plan.delay):
             self._observer.journal("retimed", local_steps=plan.local_steps, delay=plan.delay)
@@ -241,7 +241,7 @@ class Rounds:
         self._plan = plan
         self._averaging.plan = plan
 
-    def _follows(self, record: Record) -> bool:
+    def _follows(self, record: RunState) -> bool:
         """Returns whether the learner's state can continue in the run that `record` describes."""
         if self.stage in (Stage.JOINING, Stage.ENDED) or self._averaging.is_lost:
             return False
@@ -329,7 +329,7 @@ class Rounds:
         if joined.is_fresh:
             self._fresh_after = self.taken
         self._donor.expect(None)
-        self._round = _Round(joined.round, self.taken, joined.step, self._peer.now())
+        self._round = _CurrentRound(joined.round, self.taken, joined.step, self._peer.now())
         self._trained_at = self._peer.now()
         self._averaging.forget(joined.round, self.taken)
         self._sizes.forget()
@@ -370,7 +370,7 @@ class Rounds:
         origin = digest_of(self._learner.model()) if record is None or is_restored else None
         return Own(self.step, digest, origin, is_restored, cheap_rounds)
 
-    def _follow_history(self, record: Record) -> None:
+    def _follow_history(self, record: RunState) -> None:
         if record.entry is None or record.entries == self._entries:
             return
         first = self._entries
@@ -382,7 +382,7 @@ class Rounds:
         for entry in (*older, record.entry):
             self._observer.log(entry)
 
-    def _enter(self, record: Record) -> None:
+    def _enter(self, record: RunState) -> None:
         """Begins the round of `record`, and starts its exchange."""
         missed = max(record.missed_since(self._round.number), 0)
         saving = record.saving if self._is_new(record.saving) and not record.is_last else None
@@ -398,7 +398,9 @@ class Rounds:
             self._round_seconds = self._trained_at - self._round.entered
         gaps = 0 if not missed else 1 if self._steps_in_round else self._round.gaps + 1
         self.stage = Stage.FINISHING if record.is_last else Stage.TRAINING
-        self._round = _Round(record.round, self.taken, record.step, self._peer.now(), record, gaps)
+        self._round = _CurrentRound(
+            record.round, self.taken, record.step, self._peer.now(), record, gaps
+        )
         self._set_timing(record)
         self._position = max(self._position, record.step)
         self._observer.journal("round", round=record.round, members=record.members, missed=missed)
@@ -422,7 +424,7 @@ class Rounds:
         is_able = not (self._donor.is_uploading or self._averaging.stale)
         return saving.keeper == self._peer.id and not saving.is_shared and is_able
 
-    def _advance(self, record: Record) -> bool:
+    def _advance(self, record: RunState) -> bool:
         """Takes a step or tries to open the next round. Returns False if there is nothing to do."""
         idle_since = self._blocks.empty_since
         before = self.phase
@@ -469,13 +471,13 @@ class Rounds:
         """Whether the round's last steps are running, and their batches are claimed."""
         return 0 < self._left_in_round <= min(self._lead, self._blocks.left)
 
-    def _open_early(self, record: Record) -> None:
+    def _open_early(self, record: RunState) -> None:
         """Asks for the next round while this one's last steps run, unless they may have to wait."""
         left = self._left_in_round
         if self._is_near_end and self._averaging.lets_open(self.taken + left):
             self._open(max(self._blocks.step(len(record.members), left), self._position))
 
-    def _completes_round(self, newer: Record) -> bool:
+    def _completes_round(self, newer: RunState) -> bool:
         """Takes a step that is still due although a newer round is open. Says whether it did."""
         current = self._round
         if current.record is None or newer.is_last or self._stops:
@@ -485,7 +487,7 @@ class Rounds:
         is_next = newer.round == current.number + 1
         return is_next and self._is_near_end and self._advance(current.record)
 
-    def _train(self, record: Record) -> bool:
+    def _train(self, record: RunState) -> bool:
         """Takes a step if there is a batch. Returns False if the peer has to wait for one."""
         if not self._blocks.is_ready(max(2, self._lead)):
             if self._blocks.empty_since is not None:
@@ -527,7 +529,7 @@ class Rounds:
         logs = step > current.opened_at and (is_last or self._plan.logs(current.opened_at, step))
         self._report()
         self._asked_at = self._peer.now()
-        request = opening.Request(
+        request = opening.OpeningRequest(
             self._plan,
             self._averaging.kept_rounds,
             step,
@@ -547,7 +549,7 @@ class Rounds:
             if not donors and self._joiner.is_deserted(record):
                 self._stop_following(Stage.JOINING)
 
-    def _finish(self, record: Record) -> None:
+    def _finish(self, record: RunState) -> None:
         """Stores the final model if this peer has opened the last round, or else waits for it."""
         if record.opener == self._peer.id:
             self._ending.store(record, self._patience, self.account.work(self.taken).weight)

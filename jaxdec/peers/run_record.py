@@ -7,11 +7,11 @@ from typing import Any
 from jaxdec.errors import ConfigError, HostsError
 from jaxdec.peers import PROTOCOL
 from jaxdec.peers.documents import Documents
-from jaxdec.peers.records import Record, RunId
+from jaxdec.peers.records import RunId, RunState
 from jaxdec.peers.session import Session
 from jaxdec.peers.tasks import first_of
 
-Change = Callable[[Record | None], Record | None]
+Change = Callable[[RunState | None], RunState | None]
 
 
 class RunRecord:
@@ -28,11 +28,11 @@ class RunRecord:
     """
 
     def __init__(
-        self, documents: Documents, proposed: str, publish: Callable[[Record | None], None]
+        self, documents: Documents, proposed: str, publish: Callable[[RunState | None], None]
     ):
         self._documents = documents
         self._publish = publish
-        self.record: Record | None = None
+        self.record: RunState | None = None
         self.id = proposed
         self._terms: dict[str, Any] | None = None
         self._revision = 0
@@ -103,11 +103,11 @@ class RunRecord:
         """Reads the record."""
         while True:
             await self.register()
-            found = await self._documents.read(Record, "record")
+            found = await self._documents.read(RunState, "record")
             if self._registered_in == self._documents.connection.opened:
                 return self._learn(*found)
 
-    def _learn(self, record: Record | None, revision: int) -> None:
+    def _learn(self, record: RunState | None, revision: int) -> None:
         # Ignore older revisions, because replies arrive out of order. After reconnecting, accept
         # them: the hub may have lost its latest writes.
         if revision > self._revision or not self.is_fresh:

@@ -19,7 +19,7 @@ from typing import Self
 
 from jaxdec.errors import ConfigError, HostsError
 from jaxdec.peers import disk, records, tasks
-from jaxdec.peers.connection import Connection
+from jaxdec.peers.connection import HubConnection
 from jaxdec.peers.session import Dialer, Session
 
 START_SECONDS = 120.0  # A server checks its files before it is ready.
@@ -183,7 +183,7 @@ class Server:
                     await connection.keep()
                 await asyncio.sleep(POLL_SECONDS)
 
-        connection = Connection(self._dialer, subscribe)
+        connection = HubConnection(self._dialer, subscribe)
         try:
             await tasks.first_of(connect(), self._check_disk())
         finally:

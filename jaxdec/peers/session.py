@@ -14,7 +14,7 @@ class HubFullError(HostsError):
 
 
 @dataclasses.dataclass(frozen=True)
-class Stream:
+class HubStream:
     """A store on the hub that keeps the latest message of each of its subjects.
 
     Attributes:
@@ -37,7 +37,7 @@ class Message(NamedTuple):
     revision: int
 
 
-class Contents(NamedTuple):
+class StreamContents(NamedTuple):
     """The subjects of a stream that match a pattern, and the whole stream's revision and bytes."""
 
     subjects: Sequence[str] = ()
@@ -65,10 +65,10 @@ class Session(Protocol):
     async def close(self) -> None:
         """Closes the connection."""
 
-    async def create(self, stream: Stream) -> None:
+    async def create(self, stream: HubStream) -> None:
         """Creates a stream, unless it exists."""
 
-    async def delete(self, stream: Stream) -> None:
+    async def delete(self, stream: HubStream) -> None:
         """Deletes a stream."""
 
     async def write(
@@ -83,13 +83,15 @@ class Session(Protocol):
           unique: A name that no write to the stream may have had within its `lifetime`.
         """
 
-    async def read(self, stream: Stream, subject: str, start: int | None = None) -> Message | None:
+    async def read(
+        self, stream: HubStream, subject: str, start: int | None = None
+    ) -> Message | None:
         """Returns a subject's latest message, or else its first one from the revision `start`."""
 
-    async def inspect(self, stream: Stream, pattern: str | None = None) -> Contents:
+    async def inspect(self, stream: HubStream, pattern: str | None = None) -> StreamContents:
         """Describes a stream. Without a pattern, no subjects are listed."""
 
-    async def purge(self, stream: Stream, pattern: str) -> None:
+    async def purge(self, stream: HubStream, pattern: str) -> None:
         """Deletes the messages whose subjects match a pattern."""
 
     async def usage(self) -> tuple[int, int | None]:

@@ -29,7 +29,7 @@ _LENGTH_BYTES = 8
 Emit = Callable[[events.Event], None]
 
 
-class Call(NamedTuple):
+class MemberCall(NamedTuple):
     """A call of a coroutine of `Member`."""
 
     number: int
@@ -38,7 +38,7 @@ class Call(NamedTuple):
     kwargs: dict[str, Any]
 
 
-def framed(message: Options | Call | None) -> bytes:
+def framed(message: Options | MemberCall | None) -> bytes:
     """Returns what the training loop writes: first its options, then calls, and None at the end."""
     content = pickle.dumps(message)
     return len(content).to_bytes(_LENGTH_BYTES) + content
@@ -52,7 +52,10 @@ def failure(error: Exception) -> Exception:
 
 
 async def serve(
-    member: Member, receive: Callable[[], Awaitable[Call | None]], emit: Emit, own_hub: str | None
+    member: Member,
+    receive: Callable[[], Awaitable[MemberCall | None]],
+    emit: Emit,
+    own_hub: str | None,
 ) -> None:
     """Connects a member, and runs its calls until `receive` returns None."""
     running = dict[int, asyncio.Task[None]]()
@@ -61,7 +64,7 @@ async def serve(
         emit(events.Returned(START, (*await member.start(), own_hub)))
         await member.maintain()
 
-    async def answer(call: Call) -> None:
+    async def answer(call: MemberCall) -> None:
         try:
             emit(events.Returned(call.number, await call.method(member, *call.args, **call.kwargs)))
         except Exception as error:

@@ -16,9 +16,9 @@ from typing import Any
 import numpy as np
 
 from jaxdec.peers import messages, update_store
-from jaxdec.peers.dense import Codec, Mean, chunks
+from jaxdec.peers.dense import DenseCodec, Mean, chunks
 from jaxdec.peers.documents import Documents
-from jaxdec.peers.pieces import Part, Pieces
+from jaxdec.peers.pieces import FilePiece, Pieces
 from jaxdec.peers.records import MessageError, Tally
 from jaxdec.peers.tallies import Sharing
 from jaxdec.peers.tasks import before_poll, cancel_all, now
@@ -31,7 +31,7 @@ SUBSTITUTES = 3  # After this many turns, every peer computes a missing slice.
 MIN_PIECE = 2**12
 
 
-def piece_of(codec: Codec, size: int, nodes: int, most: int) -> int:
+def piece_of(codec: DenseCodec, size: int, nodes: int, most: int) -> int:
     """Returns the bytes in a piece of an update: whole blocks, and as many for each of `nodes`."""
     block = codec.block.itemsize
     share = math.ceil(max(size / nodes, MIN_PIECE) / block)
@@ -125,7 +125,7 @@ class Slices:
                 )
                 self._provided -= {*lacking}  # The hub may have lost them.
                 new = {*missing} - {*lacking} - self._provided
-                parts = [Part(self._subject, path, i) for i in sorted(new)]
+                parts = [FilePiece(self._subject, path, i) for i in sorted(new)]
                 missing = lacking
                 await cancel_all(
                     [own.pop(s) for s in sorted({*own} - {i % count for i in missing})]
@@ -153,7 +153,7 @@ class Slices:
             for peer in tally.peers
             if peer != self._peer or job.mark is None
         }
-        parts = [Part(subjects[peer], job.path(peer), i) for i in pieces for peer in subjects]
+        parts = [FilePiece(subjects[peer], job.path(peer), i) for i in pieces for peer in subjects]
         await self._pieces.fetch(self._documents.updates, parts, self._size, self._piece)
         path = self._job.path(f"slice{index}")
         with messages.writing(path) as file:
@@ -162,9 +162,9 @@ class Slices:
                 for values in self._rounded_mean(tally, i, is_owner=not self._turn(tally, index)):
                     file.write(values.data)
                 await asyncio.sleep(0)  # Other tasks renew the lease meanwhile.
-        await with_room(lambda: self._upload([Part(self._subject, path, i) for i in pieces]))
+        await with_room(lambda: self._upload([FilePiece(self._subject, path, i) for i in pieces]))
 
-    async def _upload(self, parts: list[Part]) -> None:
+    async def _upload(self, parts: list[FilePiece]) -> None:
         """Uploads pieces of the mean. Those that hold need not be downloaded."""
         first = await self._pieces.store_shared(parts, self._piece)
         with messages.writing(self._job.path(MEAN), keeps=True) as file:

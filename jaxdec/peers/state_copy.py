@@ -15,9 +15,9 @@ from rich.filesize import decimal
 
 from jaxdec.peers import messages, offers
 from jaxdec.peers.pieces import MIN_PIECE
-from jaxdec.peers.records import Lease, Span
+from jaxdec.peers.records import ByteSpan, PeerLease
 from jaxdec.peers.tasks import all_of, cancel_all, first_of, now
-from jaxdec.peers.transfers import Download, FetchError, Pace, Transfers
+from jaxdec.peers.transfers import Download, FetchError, TransferPace, Transfers
 
 SHARE_SECONDS = 10.0  # A source gets as much at once as it sends in this time.
 REMIND_SECONDS = 10.0  # Sources keep a state while they are reminded of it this often.
@@ -44,14 +44,14 @@ class Order(NamedTuple):
     size: int
     is_last_resort: bool = True
     helpers: Sequence[str] = ()
-    common: Sequence[Span] = ()
+    common: Sequence[ByteSpan] = ()
 
 
 @dataclasses.dataclass
-class _Source:
+class _StateSource:
     peer: str
     number: int
-    pace: Pace
+    pace: TransferPace
     rate: float = 0.0  # The speed of the latest share, in bytes per second.
 
 
@@ -71,7 +71,7 @@ class StateCopy:
         order: Order,
         descriptor: int,
         transfers: Transfers,
-        is_awake: Callable[[Lease], bool],
+        is_awake: Callable[[PeerLease], bool],
         tell: Callable[[str, bool], None],
     ):
         self._order = order
@@ -79,9 +79,13 @@ class StateCopy:
         self._transfers = transfers
         self._is_awake = is_awake
         self._tell = tell
-        self._donor = _Source(order.donor, order.number, Pace.for_state(order.is_last_resort))
+        self._donor = _StateSource(
+            order.donor, order.number, TransferPace.for_state(order.is_last_resort)
+        )
         shares = offers.common_only(order.number)
-        self._helpers = [_Source(x, shares, Pace.for_state(False)) for x in order.helpers]
+        self._helpers = [
+            _StateSource(x, shares, TransferPace.for_state(False)) for x in order.helpers
+        ]
         self._waiting = [range(span.start, span.stop) for span in reversed(order.common)]
         self._due: dict[range, float] = {}  # For each share that is on its way.
         self._is_complete = asyncio.Event()
@@ -112,12 +116,12 @@ class StateCopy:
         finally:
             await cancel_all(tasks)
 
-    async def _fetch(self, source: _Source, span: range) -> None:
+    async def _fetch(self, source: _StateSource, span: range) -> None:
         key = (True, source.number)
         download = Download(key, len(span), self._descriptor, math.inf, span.start, source.pace)
         await self._transfers.fill(download, source.peer, self._is_awake)
 
-    async def _send_shares(self, source: _Source) -> None:
+    async def _send_shares(self, source: _StateSource) -> None:
         while self._waiting or self._due:
             if (share := self._next_share(source)) is None:
                 await asyncio.sleep(0.1)
@@ -135,7 +139,7 @@ class StateCopy:
             source.rate = len(share) / max(now() - began, 1e-3)
         self._is_complete.set()
 
-    def _next_share(self, source: _Source) -> range | None:
+    def _next_share(self, source: _StateSource) -> range | None:
         if not self._waiting:
             return next((share for share, due in self._due.items() if due < now()), None)
         even = sum(map(len, self._waiting)) // (len(self._helpers) + 1)

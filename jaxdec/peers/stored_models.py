@@ -22,8 +22,8 @@ from rich.filesize import decimal
 from jaxdec.peers import PROTOCOL, disk, messages, records
 from jaxdec.peers.connection import FULL_SECONDS
 from jaxdec.peers.documents import Documents
-from jaxdec.peers.pieces import Part, Pieces, parts_of
-from jaxdec.peers.records import Common, MessageError, Record, Span, Stored, Upload
+from jaxdec.peers.pieces import FilePiece, Pieces, parts_of
+from jaxdec.peers.records import ByteSpan, Common, MessageError, RunState, Stored, Upload
 from jaxdec.peers.run_record import RunRecord
 from jaxdec.peers.session import HubFullError
 from jaxdec.peers.tasks import before_poll, first_of, now
@@ -120,7 +120,7 @@ class StoredModels:
         path: str,
         step: int,
         is_result: bool,
-        common: Sequence[Span] = (),
+        common: Sequence[ByteSpan] = (),
         round_: int = 0,
     ) -> bool:
         """Stores a checkpoint or the final model, and returns whether the record now names it.
@@ -167,12 +167,12 @@ class StoredModels:
         unused = list[Stored]()
         give_way = None if is_result else self._give_way
 
-        def begin(old: Record | None) -> Record | None:
+        def begin(old: RunState | None) -> RunState | None:
             if old is None or not _wants(old, upload, stored, is_result):
                 return None
             return dataclasses.replace(old, uploads=(*_without(old, upload).uploads, upload))
 
-        def end(old: Record | None) -> Record | None:
+        def end(old: RunState | None) -> RunState | None:
             if (
                 old is None
                 or upload not in old.uploads
@@ -212,7 +212,7 @@ class StoredModels:
     async def _store_together(
         self,
         upload: Upload,
-        parts: list[Part],
+        parts: list[FilePiece],
         piece: int,
         give_way: Callable[[], Awaitable[None]] | None,
     ) -> None:
@@ -221,7 +221,7 @@ class StoredModels:
         documents = self._documents
         subject = self._prefix + upload.name
 
-        async def missing() -> list[Part]:
+        async def missing() -> list[FilePiece]:
             lacking = await documents.lacking(documents.files, subject, range(len(parts)))
             return [parts[i] for i in lacking]
 
@@ -258,7 +258,7 @@ class StoredModels:
             while self._is_listed(upload):
                 await asyncio.sleep(YIELD_SECONDS)
 
-        parts = [Part(self._prefix + upload.name, path, i) for i in self._share(upload, peer)]
+        parts = [FilePiece(self._prefix + upload.name, path, i) for i in self._share(upload, peer)]
         give_way = self._give_way if common.round else None
         with contextlib.suppress(HubFullError):  # The upload's owner makes room.
             store = self._pieces.store_shared(parts, max(common.piece, 1), give_way)
@@ -293,7 +293,7 @@ class StoredModels:
             return False
         oldest = record.checkpoints[0]
 
-        def change(old: Record | None) -> Record | None:
+        def change(old: RunState | None) -> RunState | None:
             if old is None or old.checkpoints[:1] != (oldest,):
                 return None
             return dataclasses.replace(old, checkpoints=old.checkpoints[1:])
@@ -340,7 +340,7 @@ class StoredModels:
         await documents.clear(documents.updates, documents.tallies)
 
 
-def _wants(record: Record | None, upload: Upload, stored: Stored, is_result: bool) -> bool:
+def _wants(record: RunState | None, upload: Upload, stored: Stored, is_result: bool) -> bool:
     """Returns whether a run has use for a file. It has none for a checkpoint older than its own."""
     if record is None or record.result is not None or record.generation != upload.generation:
         return False
@@ -355,7 +355,7 @@ def _common_pieces(upload: Upload) -> list[int]:
     return [i for x in upload.common.spans for i in range(-(-x.start // piece), x.stop // piece)]
 
 
-def _without(record: Record, upload: Upload) -> Record:
+def _without(record: RunState, upload: Upload) -> RunState:
     return dataclasses.replace(record, uploads=tuple(x for x in record.uploads if x != upload))
 
 
@@ -364,11 +364,11 @@ def _check_size(found: int, size: int) -> None:
         raise MessageError(f"it has {found} bytes instead of {size}")
 
 
-async def _digest(path: str, spans: Sequence[Span] | None = None) -> str:
+async def _digest(path: str, spans: Sequence[ByteSpan] | None = None) -> str:
     """Returns the SHA-256 of a file, or of some of its bytes. The lease is renewed meanwhile."""
     digest = hashlib.sha256()
     with open(path, "rb") as file:
-        for span in [Span(0, os.path.getsize(path))] if spans is None else spans:
+        for span in [ByteSpan(0, os.path.getsize(path))] if spans is None else spans:
             file.seek(span.start)
             while content := file.read(max(min(span.stop - file.tell(), 2**22), 0)):
                 digest.update(content)

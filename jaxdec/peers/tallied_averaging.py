@@ -21,8 +21,8 @@ from jaxdec.peers.learner import Encoded, Observer
 from jaxdec.peers.member import Member
 from jaxdec.peers.messenger import Messenger
 from jaxdec.peers.plan import PATIENCE_SECONDS, Plan
-from jaxdec.peers.records import Record, Tally
-from jaxdec.peers.tallies import FEW, LATE_SECONDS, Closing, Mark, Sharing
+from jaxdec.peers.records import RunState, Tally
+from jaxdec.peers.tallies import FEW, LATE_SECONDS, Closing, Sharing, UpdateDeclaration
 from jaxdec.peers.work import Account
 
 KEPT_UPDATES = 1024  # The hub keeps about this many updates,
@@ -34,7 +34,7 @@ AHEAD = 4  # The rounds that are downloaded at once to catch up.
 
 
 @dataclasses.dataclass
-class _Round:
+class _PendingRound:
     """A round whose updates are not yet applied.
 
     Attributes:
@@ -89,7 +89,7 @@ class TalliedAveraging(Averaging):
         self._observer = observer
         self._sizes = sizes
         self._account = account
-        self._running = collections.deque[_Round]()
+        self._running = collections.deque[_PendingRound]()
         self._sent: dict[int, Sent] = {}
         self._withdrawal: Future[collections.Counter[int]] | None = None
         self._applied = 0
@@ -148,7 +148,7 @@ class TalliedAveraging(Averaging):
         self._clock = self._messenger.peer.now() - self._messenger.waited, taken
         self.is_lost = False
 
-    def prepare(self, record: Record, missed: int, taken: int) -> None:
+    def prepare(self, record: RunState, missed: int, taken: int) -> None:
         self._applied = max(self._applied, 1)  # Round 1 has no updates.
         newest = record.final_round or record.round
         last = newest - (1 if record.is_last else self.plan.fragments)
@@ -164,7 +164,7 @@ class TalliedAveraging(Averaging):
                 self._take_back(fragment)
         self._check_lag(record, missed)
 
-    def start(self, record: Record, taken: int, patience: float) -> None:
+    def start(self, record: RunState, taken: int, patience: float) -> None:
         """Also starts the missed rounds of the latest cycle, so that each fragment has its turn."""
         newest = record.final_round or record.round
         if newest <= self._started:  # The last round has only a new opener.
@@ -182,7 +182,7 @@ class TalliedAveraging(Averaging):
                     self._encoded_in[fragment] = round_
             self._share(job, fragments, taken)
 
-    def apply(self, record: Record, taken: float) -> None:
+    def apply(self, record: RunState, taken: float) -> None:
         self._check_encodings()
         for each in self._running:
             if record.round >= each.job.round + self.plan.delay_rounds:
@@ -215,7 +215,7 @@ class TalliedAveraging(Averaging):
             return True
         return job.round > self._messenger.peer.result(self._withdrawal)[job.generation]
 
-    def _has_arrived(self, round_: _Round) -> bool:
+    def _has_arrived(self, round_: _PendingRound) -> bool:
         return all(x.call.done() for x in self._running if x.job.round <= round_.job.round)
 
     def _is_due(self, taken: float) -> bool:
@@ -225,7 +225,7 @@ class TalliedAveraging(Averaging):
             x.is_awaited and taken >= x.due for x in self._running
         )
 
-    def _fragments(self, record: Record, round_: int) -> Sequence[int]:
+    def _fragments(self, record: RunState, round_: int) -> Sequence[int]:
         """Returns the fragments that a round exchanges."""
         return [self.plan.fragment(round_)]
 
@@ -235,7 +235,7 @@ class TalliedAveraging(Averaging):
             if sent.encoding.done():
                 sent.encoding.result()
 
-    def _new_job(self, record: Record, round_: int) -> Sharing:
+    def _new_job(self, record: RunState, round_: int) -> Sharing:
         folder = self._messenger.peer.new_file()
         os.mkdir(folder)
         return Sharing(
@@ -249,7 +249,7 @@ class TalliedAveraging(Averaging):
             closing=Closing(self._patience),
         )
 
-    def _closing(self, record: Record, taken: int) -> Closing:
+    def _closing(self, record: RunState, taken: int) -> Closing:
         """Returns when this peer closes the round of `record`, which it is starting."""
         peer = self._messenger.peer
         busy_before, taken_before = self._clock
@@ -273,7 +273,7 @@ class TalliedAveraging(Averaging):
         is_awaited = job.is_last or bool(job.closing.speeds)
         due = taken + self.plan.delay if is_awaited else 0
         call = self._prepared(job, self._messenger.peer.call(Member.share, job))
-        self._running.append(_Round(job, fragments, call, due, is_awaited))
+        self._running.append(_PendingRound(job, fragments, call, due, is_awaited))
 
     def _prepared(self, job: Sharing, call: Future[Tally | None]) -> Future[Tally | None]:
         """Returns a future with the result of `call`, for when `_use` has little left to do."""
@@ -288,7 +288,9 @@ class TalliedAveraging(Averaging):
         cycles = plan.cycles(most)
         weight = plan.weight(most, self._account.examples)
         since = min(self._encoded_in[x] for x in fragments)
-        mark = Mark(digest="", size=0.0, scaled=0.0, weight=weight, origin=job.round, since=since)
+        mark = UpdateDeclaration(
+            digest="", size=0.0, scaled=0.0, weight=weight, origin=job.round, since=since
+        )
         job = job._replace(mark=mark)
 
         def release(encoding: Future[list[Encoded]]) -> None:
@@ -379,7 +381,7 @@ class TalliedAveraging(Averaging):
         """Ends an update that no round is left for."""
         self._resolve(fragment, weight=0)
 
-    def _check_lag(self, record: Record, missed: int) -> None:
+    def _check_lag(self, record: RunState, missed: int) -> None:
         """Warns if more rounds have passed while this peer caught up than it had missed."""
         latest = self._messenger.peer.record
         if latest is None or latest.generation != record.generation or self.is_lost:

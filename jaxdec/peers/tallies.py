@@ -12,15 +12,15 @@ from collections.abc import Mapping, Set
 from typing import NamedTuple
 
 from jaxdec.peers import outliers
-from jaxdec.peers.dense import Codec
-from jaxdec.peers.records import Count, Record, Tally
+from jaxdec.peers.dense import DenseCodec
+from jaxdec.peers.records import Count, RunState, Tally
 
 FEW = 3  # So few peers download each other's whole updates, which is as cheap and quicker.
 LATE_SECONDS = 0.25  # By this much, the uploads of equal links may differ.
 
 
 @dataclasses.dataclass(frozen=True)
-class Mark:
+class UpdateDeclaration:
     """What a peer declares about its update.
 
     Attributes:
@@ -113,8 +113,8 @@ class Sharing(NamedTuple):
     size: int
     folder: str
     closing: Closing
-    mark: Mark | None = None
-    codec: Codec | None = None
+    mark: UpdateDeclaration | None = None
+    codec: DenseCodec | None = None
     nodes: int = 1
     is_last: bool = False
     momentum: float | None = None
@@ -138,7 +138,9 @@ def discount(staleness: float) -> float:
     return (1 + 1 / (1 + staleness)) / 2
 
 
-def tally_of(job: Sharing, marks: Mapping[str, Mark], record: Record | None) -> Tally:
+def tally_of(
+    job: Sharing, marks: Mapping[str, UpdateDeclaration], record: RunState | None
+) -> Tally:
     """Returns the tally of a round in which these updates are complete."""
     members = max(len(record.members) if record else 0, len(marks))
     sizes = [mark.scaled for mark in marks.values()]
@@ -158,7 +160,7 @@ def tally_of(job: Sharing, marks: Mapping[str, Mark], record: Record | None) -> 
     )
 
 
-def _weights(job: Sharing, marks: Mapping[str, Mark]) -> tuple[float, ...]:
+def _weights(job: Sharing, marks: Mapping[str, UpdateDeclaration]) -> tuple[float, ...]:
     stalenesses = [max((job.round - x.since) / job.fragments - 1, 0) for x in marks.values()]
     pairs = [
         (x.weight * discount(s), s > 0) for x, s in zip(marks.values(), stalenesses, strict=True)
@@ -171,7 +173,7 @@ def _weights(job: Sharing, marks: Mapping[str, Mark]) -> tuple[float, ...]:
     return tuple(weight * factor if is_stale else weight for weight, is_stale in pairs)
 
 
-def _owners(marks: Mapping[str, Mark]) -> tuple[str, ...]:
+def _owners(marks: Mapping[str, UpdateDeclaration]) -> tuple[str, ...]:
     """Returns the peers whose uplinks are fast enough for a slice."""
     slow = 2 * statistics.median(mark.seconds for mark in marks.values()) + LATE_SECONDS
     return tuple(peer for peer, mark in marks.items() if mark.seconds <= slow)

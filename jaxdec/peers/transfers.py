@@ -10,12 +10,12 @@ from typing import Literal
 
 from jaxdec.errors import ConfigError
 from jaxdec.peers import certificates, invitation, messages, records
-from jaxdec.peers.connection import RETRY_SECONDS, Connection
+from jaxdec.peers.connection import RETRY_SECONDS, HubConnection
 from jaxdec.peers.documents import Documents
-from jaxdec.peers.messages import Reply, Request
+from jaxdec.peers.messages import BytesRequest, Reply
 from jaxdec.peers.offers import STALL_SECONDS, Key, Offers
 from jaxdec.peers.pieces import FIRST_BYTES, LANES, MIN_PIECE, PIECE, piece_size, pipelined
-from jaxdec.peers.records import Lease, MessageError
+from jaxdec.peers.records import MessageError, PeerLease
 from jaxdec.peers.session import Dialer, Session
 from jaxdec.peers.tasks import all_of, first_of, now
 
@@ -37,7 +37,7 @@ class FetchError(Exception):
 
 
 @dataclasses.dataclass
-class Pace:
+class TransferPace:
     """How much to ask of a peer at once through the hub, and how long to wait.
 
     Answers to requests that were given up still fill that peer's uplink. So a timeout makes the
@@ -58,7 +58,7 @@ class Pace:
     received: int = 0
 
     @classmethod
-    def for_state(cls, is_patient: bool) -> "Pace":
+    def for_state(cls, is_patient: bool) -> "TransferPace":
         """Returns a pace that suits the slowest link at first, since a state may take long."""
         stall_seconds = 2 * LONGEST_SECONDS if is_patient else STALL_SECONDS
         return cls(piece=PROBE_BYTES, in_flight=PROBE_BYTES, stall_seconds=stall_seconds)
@@ -86,12 +86,12 @@ class Download:
         descriptor: int,
         patience: float,
         start: int = 0,
-        pace: Pace | None = None,
+        pace: TransferPace | None = None,
     ):
         self.key = key
         self.size = size
         self._descriptor = descriptor
-        self.pace = pace or Pace()
+        self.pace = pace or TransferPace()
         self.received = 0
         self._start_by = now() + patience
         self.heard = self._began = now()
@@ -151,13 +151,13 @@ class Transfers:
         self._offers = offers
         self._peer = peer
         self._note = note
-        self.identity = certificates.Identity()
+        self.identity = certificates.KeyAndCertificate()
         self.sending = [
-            Connection(dialer, functools.partial(self._subscribe, lane), is_bulk=True)
+            HubConnection(dialer, functools.partial(self._subscribe, lane), is_bulk=True)
             for lane in range(LANES)
         ]
-        self.fetching = [Connection(dialer, is_bulk=True) for _ in range(LANES)]
-        self._known: dict[str, Lease] = {}
+        self.fetching = [HubConnection(dialer, is_bulk=True) for _ in range(LANES)]
+        self._known: dict[str, PeerLease] = {}
         self._detours: dict[str, float] = {}
         self.running: dict[str, Download] = {}
         self.received = 0
@@ -180,7 +180,7 @@ class Transfers:
         size: int,
         path: str,
         patience: float,
-        is_awake: Callable[[Lease], bool],
+        is_awake: Callable[[PeerLease], bool],
     ) -> None:
         """Copies a message of `size` bytes to a new file.
 
@@ -200,7 +200,9 @@ class Transfers:
             finally:
                 del self.running[path]
 
-    async def fill(self, download: Download, peer: str, is_awake: Callable[[Lease], bool]) -> None:
+    async def fill(
+        self, download: Download, peer: str, is_awake: Callable[[PeerLease], bool]
+    ) -> None:
         """Gets the bytes of a download from a peer. See `fetch`."""
         # An old lease will do: its address and certificate never change, and `_watch` notices if
         # the peer has left.
@@ -217,7 +219,7 @@ class Transfers:
     async def remind(self, peer: str, key: Key) -> None:
         """Asks a peer for none of a message, so that it offers or keeps it."""
         lane = LANES - 1  # A slow link's pieces queue on the first.
-        request = Request(*key, offset=0, length=0).encode()
+        request = BytesRequest(*key, offset=0, length=0).encode()
 
         async def ask(session: Session) -> None:
             with contextlib.suppress(ConnectionError):
@@ -226,7 +228,7 @@ class Transfers:
         await self.fetching[lane].run(ask)
 
     async def _watch(
-        self, peer: str, download: Download, is_awake: Callable[[Lease], bool]
+        self, peer: str, download: Download, is_awake: Callable[[PeerLease], bool]
     ) -> None:
         while now() < download.heard + download.pace.stall_seconds:
             await asyncio.sleep(CHECK_SECONDS)
@@ -236,7 +238,7 @@ class Transfers:
                 raise FetchError("it has stopped training")
         raise FetchError("it has stopped answering")
 
-    async def _download(self, lease: Lease, download: Download) -> None:
+    async def _download(self, lease: PeerLease, download: Download) -> None:
         if lease.address is not None and now() >= self._detours.get(lease.peer, 0):
             try:
                 await self._directly(lease, download)
@@ -279,7 +281,7 @@ class Transfers:
     async def _subscribe(self, lane: int, session: Session) -> None:
         async def answer(content: bytes) -> bytes | None:
             with contextlib.suppress(MessageError):
-                request = Request.parse(content)
+                request = BytesRequest.parse(content)
                 reply = (
                     await self._offers.answer(request) if request.length <= PIECE else Reply.GONE
                 )
@@ -288,7 +290,7 @@ class Transfers:
 
         await session.subscribe(_subject(self._peer, lane), answer)
 
-    async def _directly(self, lease: Lease, download: Download) -> None:
+    async def _directly(self, lease: PeerLease, download: Download) -> None:
         host, port = invitation.split_address("its address", str(lease.address))
         context = certificates.client_context(lease.certificate)
         # The signature names the receiver, which therefore cannot use it anywhere else.
@@ -298,7 +300,7 @@ class Transfers:
             connecting = asyncio.open_connection(host, port, ssl=context, limit=4 * PIECE)
             reader, writer = await asyncio.wait_for(connecting, CONNECT_SECONDS)
             try:
-                request = Request(*download.key, start, end - start).encode()
+                request = BytesRequest(*download.key, start, end - start).encode()
                 writer.write(greeting.encode().ljust(_GREETING_BYTES) + request)
                 while not download.is_ready(await reader.readexactly(1)):
                     writer.write(request)
@@ -319,7 +321,7 @@ class Transfers:
         async def send() -> None:
             reply = None
             while reply != Reply.DATA:
-                request = Request.parse(await read(messages.REQUEST_BYTES))
+                request = BytesRequest.parse(await read(messages.REQUEST_BYTES))
                 writer.write((reply := await self._offers.answer(request)).value)
             end = request.offset + request.length
             with self._offers.streaming(request):
@@ -349,7 +351,7 @@ async def _ask(
 ) -> tuple[bytes, int, float]:
     """Asks for the first of the wanted bytes. Returns the reply, their number, and the seconds."""
     pace = download.pace
-    request = Request(*download.key, wanted.start, min(len(wanted), pace.piece))
+    request = BytesRequest(*download.key, wanted.start, min(len(wanted), pace.piece))
     timeout = pace.timeout
     began = now()
     try:

@@ -12,11 +12,11 @@ from typing import Any
 from jaxdec.peers import disk, slices, tallies
 from jaxdec.peers.connection import FULL_SECONDS
 from jaxdec.peers.documents import Documents
-from jaxdec.peers.pieces import Part, Pieces, parts_of
+from jaxdec.peers.pieces import FilePiece, Pieces, parts_of
 from jaxdec.peers.records import MessageError, Tally
 from jaxdec.peers.run_record import RunRecord
 from jaxdec.peers.session import HubFullError
-from jaxdec.peers.tallies import Mark, Sharing
+from jaxdec.peers.tallies import Sharing, UpdateDeclaration
 from jaxdec.peers.tasks import before_poll, cancel_all, first_of, now
 from jaxdec.peers.update_store import Listing, UpdateStore
 
@@ -35,8 +35,8 @@ class _Delivery:
       is_withdrawn: Set when the loop has no more use for the update.
     """
 
-    encoded: asyncio.Future[Mark]
-    upload: asyncio.Task[Mark]
+    encoded: asyncio.Future[UpdateDeclaration]
+    upload: asyncio.Task[UpdateDeclaration]
     tally: asyncio.Future[Tally | None] = dataclasses.field(default_factory=asyncio.Future)
     is_withdrawn: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
 
@@ -89,7 +89,7 @@ class UpdateLog:
         Returns:
           Its weight, or 0 if it is not known to count, or None if the hub has deleted it too early.
         """
-        encoded = asyncio.Future[Mark]()
+        encoded = asyncio.Future[UpdateDeclaration]()
         delivery = _Delivery(encoded, asyncio.create_task(self._upload(job, encoded)))
         self._deliveries[job.folder] = delivery
         self._note_offer(job, job.round)
@@ -99,7 +99,7 @@ class UpdateLog:
             del self._deliveries[job.folder]
             await cancel_all([delivery.upload])
 
-    def release(self, job: Sharing, mark: Mark) -> None:
+    def release(self, job: Sharing, mark: UpdateDeclaration) -> None:
         """Says that this peer's update is in its file, and what to declare about it."""
         delivery = self._deliveries.get(job.folder)
         if delivery is not None and not delivery.encoded.cancelled():
@@ -252,7 +252,7 @@ class UpdateLog:
         most = self._pieces.piece(job.size if job.size < LARGE_BYTES else sys.maxsize)
         return slices.piece_of(job.codec, job.size, job.nodes, most)
 
-    def _parts(self, job: Sharing, peer: str, origin: int) -> list[Part]:
+    def _parts(self, job: Sharing, peer: str, origin: int) -> list[FilePiece]:
         subject = self._store.subject(job.name(origin), peer)
         return parts_of(subject, job.path(peer), job.size, self._piece(job))
 
@@ -261,7 +261,9 @@ class UpdateLog:
             return False
         return record.generation == job.generation and job.round >= record.kept_from
 
-    async def _upload(self, job: Sharing, encoded: Awaitable[Mark]) -> Mark:
+    async def _upload(
+        self, job: Sharing, encoded: Awaitable[UpdateDeclaration]
+    ) -> UpdateDeclaration:
         began = now()
         mark = await encoded
         parts = self._parts(job, self._peer, job.round)

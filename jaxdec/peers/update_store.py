@@ -2,8 +2,8 @@
 
 The subjects of a round begin with its name, GENERATION-ROUND. An update is stored as `NAME.PEER.i`
 for each piece i. In the stream of tallies, it is then offered to that round or to a later one by
-`NAME.PEER.MARK`, where MARK is the `Mark` in hexadecimal. A peer that skips a round writes
-`NAME.PEER.none` instead. The round's `Tally` is `NAME.all`.
+`NAME.PEER.MARK`, where MARK is the `UpdateDeclaration` in hexadecimal. A peer that skips a round
+writes `NAME.PEER.none` instead. The round's `Tally` is `NAME.all`.
 """
 
 import collections
@@ -16,7 +16,7 @@ from jaxdec.peers import records
 from jaxdec.peers.documents import Documents
 from jaxdec.peers.records import Tally
 from jaxdec.peers.session import Session
-from jaxdec.peers.tallies import Mark, Sharing
+from jaxdec.peers.tallies import Sharing, UpdateDeclaration
 from jaxdec.peers.tasks import all_of
 
 MEAN = "mean"  # Takes the place of a peer's name for the mean of dense updates.
@@ -26,14 +26,14 @@ _SKIPS = "none"
 class Listing(NamedTuple):
     """A round's tally, or until it has one, its marks and the peers that skip it."""
 
-    marks: dict[str, Mark]
+    marks: dict[str, UpdateDeclaration]
     skipping: set[str]
     tally: Tally | None = None
 
 
 @functools.lru_cache(1024)  # Each poll lists all marks of the round again.
-def _parse_mark(hexadecimal: str) -> Mark:
-    return records.parse(Mark, bytes.fromhex(hexadecimal))
+def _parse_mark(hexadecimal: str) -> UpdateDeclaration:
+    return records.parse(UpdateDeclaration, bytes.fromhex(hexadecimal))
 
 
 class UpdateStore:
@@ -50,7 +50,7 @@ class UpdateStore:
         """Returns the beginning of the subjects of an update's pieces."""
         return f"{self._prefix}{name}.{peer}"
 
-    async def mark(self, name: str, peer: str, mark: Mark | None) -> None:
+    async def mark(self, name: str, peer: str, mark: UpdateDeclaration | None) -> None:
         """Offers a complete update to a round, or with None, skips the round."""
         text = _SKIPS if mark is None else records.encode(mark).hex()
         await self._run(lambda x: x.write(f"{self._marks}{name}.{peer}.{text}", b""))

@@ -4,7 +4,7 @@ import collections
 import dataclasses
 from collections.abc import Iterable
 
-from jaxdec.peers.records import Lease, Share, Work
+from jaxdec.peers.records import PeerLease, Share, StepCounts
 
 RECENT_CYCLES = 8  # The work of so many exchanges of the whole model decides on a warning,
 DROPPED_CYCLES = 3  # if at least so many of them were dropped.
@@ -57,27 +57,27 @@ class Account:
         """Drops all of the `taken` steps that have not yet counted."""
         self.drop(taken * self._fragments - self._counted - self._dropped)
 
-    def work(self, taken: int) -> Work:
+    def work(self, taken: int) -> StepCounts:
         """Returns what the peer tells the others, after `taken` steps."""
         lost = [steps for steps, has_counted in self._recent if not has_counted]
         is_often = len(lost) >= DROPPED_CYCLES * self._fragments
         is_most = 2 * sum(lost) > sum(steps for steps, _ in self._recent)
-        return Work(taken, self.counted, self.dropped, self._weight, is_often and is_most)
+        return StepCounts(taken, self.counted, self.dropped, self._weight, is_often and is_most)
 
 
-def share_of(lease: Lease) -> Share:
+def share_of(lease: PeerLease) -> Share:
     """Returns what the hub keeps of a peer's work when its lease has gone."""
     return Share(lease.peer, lease.name, lease.node, lease.work)
 
 
-def by_machine(shares: Iterable[Share]) -> dict[tuple[int, str], Work]:
+def by_machine(shares: Iterable[Share]) -> dict[tuple[int, str], StepCounts]:
     """Adds up the work of each node index and name, and scales the weights to a sum of 1.
 
     Of several shares of one peer, the latest is used. A machine that restarts is a new peer.
     """
     latest = {x.peer: x for x in sorted(shares, key=lambda x: _progress(x.work))}
     total = sum(x.work.weight for x in latest.values()) or 1.0
-    found = collections.defaultdict[tuple[int, str], Work](Work)
+    found = collections.defaultdict[tuple[int, str], StepCounts](StepCounts)
     for share in sorted(latest.values(), key=lambda x: (x.node, x.name)):
         old = found[share.node, share.name]
         found[share.node, share.name] = dataclasses.replace(
@@ -90,5 +90,5 @@ def by_machine(shares: Iterable[Share]) -> dict[tuple[int, str], Work]:
     return dict(found)
 
 
-def _progress(work: Work) -> float:
+def _progress(work: StepCounts) -> float:
     return work.steps + work.counted + work.dropped

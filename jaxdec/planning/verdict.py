@@ -11,7 +11,7 @@ TIE = 0.01  # Among times this close, the method with the fewest tokens and flag
 ONE_DEVICE = "No verdict on messages, because all nodes share one device and nothing is sent."
 
 
-class Method(NamedTuple):
+class TrainingMethod(NamedTuple):
     """A way to train a config's model."""
 
     name: str
@@ -26,14 +26,14 @@ class Method(NamedTuple):
         return self.seconds * (self.tokens or math.inf)
 
 
-def best(methods: Sequence[Method]) -> Method:
+def best(methods: Sequence[TrainingMethod]) -> TrainingMethod:
     """Returns the method with the shortest time to the same loss."""
     limit = (1 + TIE) * min(each.cost for each in methods)
     near = (each for each in methods if each.cost <= limit)
     return min(near, key=lambda each: (each.tokens, len(each.flags), each.seconds))
 
 
-def text(methods: Sequence[Method], nodes: int = 1) -> str:
+def text(methods: Sequence[TrainingMethod], nodes: int = 1) -> str:
     """Names the best method and its flags, and compares the best one of each other kind."""
     winner = best(methods)
     lines = [f"Verdict: to reach a loss first, use {winner.name}."]

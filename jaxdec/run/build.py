@@ -29,7 +29,7 @@ from jaxdec.models.pure import Pure, with_master_weights
 from jaxdec.models.sharding import Annotation
 from jaxdec.run import balance, device_memory, model_needs, node_starts, precision
 from jaxdec.run.initialization import frozen_initializer, initializes_infinite
-from jaxdec.run.memo import Memo, Same
+from jaxdec.run.memo import IdentityKey, Memo
 from jaxdec.run.optimizer import calling, hierarchy, muon_run
 from jaxdec.run.optimizer.algorithm import Algorithm, Factory
 from jaxdec.run.processes import JAX_PROCESSES, Processes
@@ -39,7 +39,7 @@ from jaxdec.run.run_data import RunData
 from jaxdec.run.tasks import batched_items
 from jaxdec.run.tasks.builtin import make_task
 from jaxdec.run.tasks.objective import WEIGHT, Objective
-from jaxdec.run.tasks.tracing import objective
+from jaxdec.run.tasks.tracing import make_objective
 from jaxdec.run.tasks.used_columns import columns_read
 from jaxdec.topology import isolated
 
@@ -58,7 +58,7 @@ def build(
     processes: Processes = JAX_PROCESSES,
     user_data: sources.UserData | None = None,
     host_of: Mapping[jax.Device, int] | None = None,
-    like: Run | None = None,
+    template_run: Run | None = None,
     memo: Memo | None = None,
     loss_weights: tuple[float, ...] = (),
 ) -> Run:
@@ -80,8 +80,9 @@ def build(
       processes: The processes of the run. If each has one node, it builds only that node.
       user_data: The task's data, if an earlier run has opened it and may have read from it.
       host_of: The host of each of `devices`. Defaults to the hosts of the running job.
-      like: A run whose model, loss and optimizer compute the same. If only the seeds of the configs
-        differ, the optimizer is not traced again. The weights and the data are never shared.
+      template_run: A run whose model, loss and optimizer compute the same. If only the seeds of the
+        configs differ, the optimizer is not traced again. The weights and the data are never
+        shared.
       memo: What the runs of a study share.
       loss_weights: The nodes' mean weights, if the mixing is weighted by them.
 
@@ -135,42 +136,44 @@ def build(
     given_model = task.model
     placement = _place(settings, devices)
     first_node = nodes_of(placement, processes)[:1]
-    task, made = _objective(
+    task, objective = _objective(
         settings, task, dataset, parts, first_node, memo, lazy=defers or not trains
     )
     if user_data is None:  # Otherwise, what opens the data has not run again.
         own_fields.check()
     shapes = builtin.batch_shapes if builtin else 1
-    if _shares_devices(settings, made, shapes):
+    if _shares_devices(settings, objective, shapes):
         settings = sharing.divided(settings, jax.device_count())
         placement = _place(settings, None)
-    specs = parameter_specs(settings, task.model, made.pure.params, made.pure.annotations)
-    frozen_specs = parameter_specs(settings, task.model, made.pure.frozen, made.pure.annotations)
+    specs = parameter_specs(settings, task.model, objective.pure.params, objective.pure.annotations)
+    frozen_specs = parameter_specs(
+        settings, task.model, objective.pure.frozen, objective.pure.annotations
+    )
     if isinstance(dataset, sources.UserData):
-        read = functools.partial(columns_read, made, settings.node_batch_size)
+        read = functools.partial(columns_read, objective, settings.node_batch_size)
         dataset.normalizer.set_columns_read(read)
-        if trains and made.pure.initialize:
-            has_infinite = initializes_infinite(made.pure, placement, specs)
-            made = dataclasses.replace(made, has_infinite=has_infinite)
-    settings, made = model_needs.matched(settings, made)
-    gossip = _gossip(settings, made, placement, specs)
-    if like is not None and _without_seed(like.config, like.settings) == _without_seed(
-        settings.config, settings
-    ):
-        algorithm = dataclasses.replace(like.program.algorithm, settings=settings)
+        if trains and objective.pure.initialize:
+            has_infinite = initializes_infinite(objective.pure, placement, specs)
+            objective = dataclasses.replace(objective, has_infinite=has_infinite)
+    settings, objective = model_needs.match_settings_and_model(settings, objective)
+    gossip = _gossip(settings, objective, placement, specs)
+    if template_run is not None and _without_seed(
+        template_run.config, template_run.settings
+    ) == _without_seed(settings.config, settings):
+        algorithm = dataclasses.replace(template_run.program.algorithm, settings=settings)
     else:
-        like = None
-        algorithm = make_algorithm(settings, optimizer, made, gossip, outer, shapes)
+        template_run = None
+        algorithm = make_algorithm(settings, optimizer, objective, gossip, outer, shapes)
     if optimizer is not None and _searches_from_mixed_weights(algorithm):
         options = {**settings.algorithm.options, "order": "atc"}
         named = dataclasses.replace(settings.algorithm, options=options)
         settings = dataclasses.replace(settings, algorithm=named)
-        gossip = _gossip(settings, made, placement, specs)
-        algorithm = make_algorithm(settings, optimizer, made, gossip, outer, shapes)
+        gossip = _gossip(settings, objective, placement, specs)
+        algorithm = make_algorithm(settings, optimizer, objective, gossip, outer, shapes)
     run_data = RunData(settings, dataset, parts, placement, processes)
     program = Program(
         settings,
-        made,
+        objective,
         algorithm,
         gossip,
         placement,
@@ -180,16 +183,18 @@ def build(
         model_name=_model_name(settings, task),
         origin=task.model.origin if type(task.model) is Gpt else None,
         frozen_specs=frozen_specs if _is_sharded(settings) else REPLICATED,
-        like=like.program if like else None,
+        template=template_run.program if template_run else None,
     )
-    code = tuple(x for name, x in vars(made).items() if name not in ("pure", "metrics"))
+    code = tuple(x for name, x in vars(objective).items() if name not in ("pure", "metrics"))
     shared = (
-        like.shared if like else memo.setdefault(code, {}, (made.pure.params, made.pure.frozen))
+        template_run.shared
+        if template_run
+        else memo.setdefault(code, {}, (objective.pure.params, objective.pure.frozen))
     )
     run = Run(config, task, program, run_data, rebuild, shared=shared)
     run = _with_hierarchy(run, specs, devices, host_of)
     if settings.algorithm.name in muon_run.NAMES:
-        run = run.with_program(algorithm=muon_run.for_model(run.program.algorithm, made))
+        run = run.with_program(algorithm=muon_run.for_model(run.program.algorithm, objective))
     run = balance.with_given_shares(run)
     if trains and isinstance(given_model, sources.EachNode):
         run = _with_starts(run, given_model.load)
@@ -257,19 +262,21 @@ def _check_outline(config: ConfigDict, builtin: BuiltinData, outline: Callable[.
         device_memory.check(outlined.program, outline)
 
 
-def _shares_devices(settings: Settings, made: Objective, batch_shapes: int) -> bool:
-    size = weight_bytes(made.pure, settings.nodes)
+def _shares_devices(settings: Settings, objective: Objective, batch_shapes: int) -> bool:
+    size = weight_bytes(objective.pure, settings.nodes)
     # Each device would repeat the convolutions that follow a collective in the model.
-    return sharing.pays(settings, size, batch_shapes) and not made.spans_nodes
+    return sharing.pays(settings, size, batch_shapes) and not objective.spans_nodes
 
 
-def _gossip(settings: Settings, made: Objective, placement: Placement, specs: PyTree) -> Gossip:
+def _gossip(
+    settings: Settings, objective: Objective, placement: Placement, specs: PyTree
+) -> Gossip:
     return communication.make_gossip(
         settings,
         platform=placement.platform,
         specs=specs,
-        size=made.pure.bytes,
-        scans_layers=has_stacked(made.pure.params) or made.repeats_overflows,
+        size=objective.pure.bytes,
+        scans_layers=has_stacked(objective.pure.params) or objective.repeats_overflows,
     )
 
 
@@ -280,7 +287,9 @@ def _with_hierarchy(
     host_of: Mapping[jax.Device, int] | None,
 ) -> Run:
     """Returns the run with hierarchical gossip, if its graph, algorithm and hosts allow that."""
-    settings = hierarchy.chosen(run.program.algorithm, run.program.objective, devices, host_of)
+    settings = hierarchy.choose_settings(
+        run.program.algorithm, run.program.objective, devices, host_of
+    )
     if settings is run.settings:
         return run
     algorithm = dataclasses.replace(run.program.algorithm, settings=settings)
@@ -337,8 +346,10 @@ def _with_starts(run: Run, model_of_node: Callable[[int], Any]) -> Run:
 
     def objective_of_node(node: int) -> Objective:
         options: Any = {"seed": run.settings.seed, "trainable": run.task.trainable}
-        made = objective(model_of_node(node), run.task.loss, batch, first_batch=first, **options)
-        return dataclasses.replace(made, pure=with_master_weights(made.pure))
+        objective = make_objective(
+            model_of_node(node), run.task.loss, batch, first_batch=first, **options
+        )
+        return dataclasses.replace(objective, pure=with_master_weights(objective.pure))
 
     starts = node_starts.read(objective_of_node, run.program.own_nodes, batch)
     return run.with_program(starts=starts)
@@ -349,8 +360,8 @@ def model_of(config: ConfigDict) -> tuple[str, Pure]:
 
     A built-in model is not initialized: its weights are placeholders with only a shape and dtype.
     """
-    name, made = objective_of(config)
-    return name, made.pure
+    name, objective = objective_of(config)
+    return name, objective.pure
 
 
 def objective_of(config: ConfigDict) -> tuple[str, Objective]:
@@ -360,8 +371,8 @@ def objective_of(config: ConfigDict) -> tuple[str, Objective]:
     builtin = None if config.task.file else resolve_data(config, settings, abstract=True)
     own = None if builtin else load(config)
     task, dataset, parts = _task_and_data(config, own, builtin, abstract=True)
-    task, made = _objective(settings, task, dataset, parts, [0], Memo(), lazy=True)
-    return _model_name(settings, task), made
+    task, objective = _objective(settings, task, dataset, parts, [0], Memo(), lazy=True)
+    return _model_name(settings, task), objective
 
 
 def _for_devices(config: ConfigDict, devices: Sequence[jax.Device] | None) -> ConfigDict:
@@ -463,34 +474,39 @@ def _objective(
     first_batch = functools.cache(lambda: _first_batch(settings, task, dataset, parts, nodes[0]))
 
     def trace(batch: data.Batch, **more: Any) -> Objective:
-        return objective(task.model, task.loss, batch, **options, **more)
+        return make_objective(task.model, task.loss, batch, **options, **more)
 
     train, *_ = dataset.named_sources(nodes[:1], settings.node_batch_size).values()
-    key = *map(Same, (task.model, task.loss, task.trainable)), settings.seed, lazy, repr(batch)
-    if (made := memo.get(key)) is None:
-        with batched_items.explained("train", train, trace):
-            made = trace(batch, first_batch=first_batch)
+    key = (
+        *map(IdentityKey, (task.model, task.loss, task.trainable)),
+        settings.seed,
+        lazy,
+        repr(batch),
+    )
+    if (objective := memo.get(key)) is None:
+        with batched_items.explain_batched_items("train", train, trace):
+            objective = trace(batch, first_batch=first_batch)
         if not (lazy or first_batch.cache_info().currsize):  # Other runs have other batches.
-            memo.setdefault(key, made, (made.pure.params, made.pure.frozen))
+            memo.setdefault(key, objective, (objective.pure.params, objective.pure.frozen))
     for name, test in dataset.test_sets.items():
-        batched_items.check_test(sources.label_of_test(name), test, made, batch)
-    if made.spans_nodes:
+        batched_items.check_test(sources.label_of_test(name), test, objective, batch)
+    if objective.spans_nodes:
         validate.check_axis_spans_nodes(settings)
-    pure = made.pure
+    pure = objective.pure
     on_host = not lazy and (settings.is_one_node or jax.default_backend() != "cpu")
     if on_host:  # This frees one model's device memory.
         pure = pure._replace(params=jax.device_get(pure.params))
     if on_host or builders.is_builder(task.model):
         task = dataclasses.replace(task, model=pure.bind(pure.params, pure.statistics, pure.frozen))
-    made = dataclasses.replace(made, pure=with_master_weights(pure))
+    objective = dataclasses.replace(objective, pure=with_master_weights(pure))
     may_scale = settings.config.scale_float16_loss and not settings.traits.uses_hub
-    if not (may_scale and precision.needs_loss_scale(made, batch)):
-        return task, made
+    if not (may_scale and precision.needs_loss_scale(objective, batch)):
+        return task, objective
     # These forms of Adam and SGD tolerate a rare gradient of zeros, and a loop around the gradient
     # would cost them overlap. A user's loss may overflow for many steps in a row.
     takes_zeros = settings.algorithm.name in (*factories.OVERLAPPING, "allreduce")
     repeats = isinstance(dataset, sources.UserData) or not takes_zeros
-    return task, precision.with_loss_scale(made, repeats=repeats)
+    return task, precision.with_loss_scale(objective, repeats=repeats)
 
 
 def _first_batch(

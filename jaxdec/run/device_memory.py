@@ -25,9 +25,9 @@ from jaxdec.run.program import Program, weight_bytes
 from jaxdec.run.run import Run
 from jaxdec.workdir.state import state_shapes
 from jaxdec.xla import cache, internals
-from jaxdec.xla.dispatch import Lifted
+from jaxdec.xla.dispatch import PhasedJit
 from jaxdec.xla.footprint import buffers, peak
-from jaxdec.xla.per_node import Simulated
+from jaxdec.xla.per_node import SimulatedFunction
 from jaxdec.xla.platforms import host_device
 
 FRACTION = "XLA_CLIENT_MEM_FRACTION"  # The share of a GPU's memory that JAX takes.
@@ -62,7 +62,7 @@ def room_for(tree: Any) -> contextlib.AbstractContextManager[Any]:
     return contextlib.nullcontext() if has_room else jax.default_device(host_device())
 
 
-def needed(program: Program) -> int:
+def step_bytes(program: Program) -> int:
     """Returns the bytes on each device for a step of `program`, whose weights may be shapes.
 
     If the engine's step is several programs, the figure is that of a node's gradient and optimizer
@@ -70,15 +70,15 @@ def needed(program: Program) -> int:
     """
     settings, model = program.settings, program.model
     if settings.traits.is_one_program:
-        return of_steps(program, program.phases[:1])
+        return largest_step_bytes(program, program.phases[:1])
     if settings.traits.uses_hub:
-        with compiling():
+        with report_compilation():
             return peak(buffers(peer_step.lower(program).compile()))
     longest = program.abstract_batch(program.batch_shapes - 1)
     batch = jax.tree.map(lambda x: x.update(shape=x.shape[1:], sharding=None), longest)
     arrays = jax.eval_shape(lambda *x: x, model.params, model.statistics, model.frozen)
     gradient = jax.jit(make_gradient(program.objective, accumulate=settings.accumulate))
-    with compiling():
+    with report_compilation():
         compiled = gradient.lower(*arrays, batch, jax.random.key(0)).compile()
     # Asynchronous workers keep the optimizer state in host memory.
     has_workers = settings.traits.has_workers
@@ -86,26 +86,26 @@ def needed(program: Program) -> int:
     return (peak(buffers(compiled)) + tree_bytes(state)) // settings.mesh.devices_per_node
 
 
-def of_steps(program: Program, phases: Iterable[Any]) -> int:
+def largest_step_bytes(program: Program, phases: Iterable[Any]) -> int:
     """Returns the bytes for the largest of some steps, which then need no second compilation."""
     phases = sorted(set(phases))
     step, inputs = _largest_step(program)
     sizes = []
     for i, phase in enumerate(phases, 1):
-        with compiling(i, len(phases)):
+        with report_compilation(i, len(phases)):
             if cache.is_shared():
                 _compile_once([program.lower_packed(phase, x) for x in range(program.batch_shapes)])
             sizes.append(step.peak_memory(*inputs, phase=phase))
     return max(sizes)
 
 
-def compiling(number: int = 1, count: int = 1) -> contextlib.AbstractContextManager[None]:
+def report_compilation(number: int = 1, count: int = 1) -> contextlib.AbstractContextManager[None]:
     """Reports the compilation of one of a run's `count` steps, if it takes long."""
     say = screen(quiet=jax.process_index() > 0).print
     return if_slow(say, f"compiling step {number} of {count}")
 
 
-def _largest_step(program: Program) -> tuple[Lifted, tuple[Any, ...]]:
+def _largest_step(program: Program) -> tuple[PhasedJit, tuple[Any, ...]]:
     """Returns the function that training calls, and its arguments with the longest batch."""
     step = program.train_step()
     state = step.pack(program.abstract_state())
@@ -145,7 +145,7 @@ def _may_fit_beyond_limit(program: Program, size: int) -> bool:
         return True
     step, inputs = _largest_step(program)
     phase = program.phases[0]
-    if isinstance(step, Simulated) and not step.is_one_program(*inputs, phase=phase):
+    if isinstance(step, SimulatedFunction) and not step.is_one_program(*inputs, phase=phase):
         return True
     block = buffers(step.lower(*inputs, phase=phase).compile())["temporary"]
     return block <= max(limit() or 0, _stats()["pool_bytes"])
@@ -160,9 +160,9 @@ def check(
       program: A run on devices that have a `limit`.
       outline: Builds the run of a changed config for a published model, without its weights.
         With it, the error names settings that are known to fit.
-      size: The bytes of the step, by default `needed(run)`.
+      size: The bytes of the step, by default `step_bytes(run)`.
     """
-    available, size = limit(), size or needed(program)
+    available, size = limit(), size or step_bytes(program)
     if available is None or size <= available:
         return
     fraction = float(os.getenv(FRACTION) or os.getenv(_DEPRECATED_FRACTION) or DEFAULT_GPU_FRACTION)
@@ -213,7 +213,7 @@ def check(
         changes |= change
         if tree_bytes(changed.program.model.frozen) / changed.program.model_shards > most:
             continue
-        if (size := needed(changed.program)) <= most:
+        if (size := step_bytes(changed.program)) <= most:
             flags = " ".join(f"--config.{field}={value}" for field, value in changes.items())
             also = f" and {variable}" if size > available else ""
             cut = _cut(program.settings.config, config) if "data.context" in changes else ""

@@ -16,7 +16,7 @@ from jaxdec.data.normalize import format_shapes
 from jaxdec.run.evaluation import eval_batches
 from jaxdec.run.evaluation.evaluate import Evaluation, NodeMetrics
 from jaxdec.run.evaluation.own_tests import OwnTests
-from jaxdec.run.evaluation.recalibration import pooled, rounds
+from jaxdec.run.evaluation.recalibration import pool_batches, rounds
 from jaxdec.run.evaluation.small_evaluation import SmallEvaluation
 from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
@@ -92,14 +92,14 @@ class Evaluator:
         return {f"eval/{name}": score for name, score in scores.items()}
 
     @functools.cached_property
-    def coupled(self) -> eval_batches.Coupled | None:
+    def coupled(self) -> eval_batches.CoupledBatches | None:
         """The default test batches, if the metrics couple examples."""
         dataset = self.data.dataset
         # The batches of an iterator are not resized.
         has_examples = any(not isinstance(x, list) for x in dataset.test_sets.values())
         if not (has_examples or dataset.own_test_sets):
             return None
-        return self._once(eval_batches.coupled, self._microbatch)
+        return self._once(eval_batches.coupled_batches, self._microbatch)
 
     def _once(self, trace: Callable[..., Any], *arguments: Any) -> Any:
         """Returns `trace(objective, *arguments)`, which another run may have computed."""
@@ -138,7 +138,7 @@ class Evaluator:
         nodes = [i for i in nodes if settings.scored is None or settings.scored[i]] or nodes
         source = self.data.node_batches(nodes, program.recalibrate_batches)
         parts, drawn = len(nodes) * settings.accumulate, sources.drawn(source, 0, self._test_budget)
-        return [rounds(pooled(batch, parts), parts, program.placement.n) for batch in drawn]
+        return [rounds(pool_batches(batch, parts), parts, program.placement.n) for batch in drawn]
 
     def _latest_rounds(self) -> list[list[Batch]]:
         """Like `_first_rounds`, for iterators, whose rows may belong together as pairs do."""
@@ -170,7 +170,7 @@ class Evaluator:
         size = self.rows * self.coupled.bytes_per_row if self.coupled else 0
         if placement.nodes_per_device > max(1, eval_batches.SMALL_BYTES // max(1, size)):
             placement = dataclasses.replace(placement, vmapped=False)  # The nodes take turns.
-        made = make(
+        evaluation = make(
             program.mesh_objective,
             placement,
             batches,
@@ -183,9 +183,10 @@ class Evaluator:
         )
         is_plain = make in (Evaluation, SmallEvaluation) and placement.mesh is None
         if not is_plain or recalibration or jax.tree.leaves(program.model.frozen):
-            return made
+            return evaluation
         options = repr(placement), node_metrics, program.pushes, repr(settings.config.scored_nodes)
         key = make, *options, jax.config.values["jax_default_device"]
-        earlier = copy.copy(self.shared.setdefault(key, made))  # It has the compiled functions.
-        earlier.test_sets = made.test_sets
+        # The earlier one has the compiled functions.
+        earlier = copy.copy(self.shared.setdefault(key, evaluation))
+        earlier.test_sets = evaluation.test_sets
         return earlier

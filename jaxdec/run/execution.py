@@ -9,9 +9,9 @@ import numpy as np
 from jaxdec._arrays import tree_bytes
 from jaxdec.run.program import Program, weight_bytes
 from jaxdec.run.run_data import RunData
-from jaxdec.xla.dispatch import Lifted
+from jaxdec.xla.dispatch import PhasedJit
 from jaxdec.xla.jaxprs import has_convolution, work_of
-from jaxdec.xla.per_node import Simulated
+from jaxdec.xla.per_node import SimulatedFunction
 
 # With a larger batch for all nodes, the cost of a call no longer matters.
 MAX_BATCH_BYTES = 2**20
@@ -36,7 +36,7 @@ class Execution:
     rounds: Literal["static", "switch_gossip", "switch_step", "data"]
 
 
-def of_workers(has_tape: bool) -> Execution:
+def choose_for_workers(has_tape: bool) -> Execution:
     """Returns the record for asynchronous workers on the virtual clock."""
     return Execution("node_by_node", "tape" if has_tape else "single", "data")
 
@@ -44,7 +44,7 @@ def of_workers(has_tape: bool) -> Execution:
 def choose(
     program: Program,
     run_data: RunData,
-    step: Lifted | jax.stages.Wrapped,
+    step: PhasedJit | jax.stages.Wrapped,
     state: Any,
     *others: Any,
     may_loop: bool = True,
@@ -62,7 +62,7 @@ def choose(
     """
     settings, is_cpu = program.settings, program.placement.platform == "cpu"
     may_loop &= run_data.reads_table and "step_loop" not in settings.disable_passes
-    if not isinstance(step, Lifted):
+    if not isinstance(step, PhasedJit):
         fits = weight_bytes(program.model, settings.nodes) <= MAX_TAPE_BYTES
         tapes = may_loop and fits and settings.mesh.data == 1
         if tapes and is_cpu:
@@ -70,9 +70,9 @@ def choose(
             is_long = settings.steps * settings.nodes >= MIN_TAPE_GRADIENTS
             is_light = sum(map(work_of, equations)) < MAX_TAPE_FLOPS
             tapes = (is_long and is_light) or not has_convolution(equations)
-        return of_workers(tapes)
+        return choose_for_workers(tapes)
     rounds: Any = "data" if program.given_rounds else "static"
-    if not isinstance(step, Simulated):
+    if not isinstance(step, SimulatedFunction):
         return Execution("shard_map", "single", rounds)
     batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), program.step_batch())
     arguments, phase = (state, batch, *others), program.phases[0]

@@ -16,7 +16,7 @@ from jaxdec.config.factories import MAX_UNROLLED_MICROBATCHES
 from jaxdec.models.adapters.base import picked, replaced
 from jaxdec.run.shares import Shares
 from jaxdec.run.tasks import loss_scale
-from jaxdec.run.tasks.assignments import ASSIGNED, Assigning, no_changes
+from jaxdec.run.tasks.assignments import ASSIGNED, StateWithAssignments, no_changes
 from jaxdec.run.tasks.objective import REPORTED, WEIGHT, Metrics, Objective
 from jaxdec.workdir import scale_state
 from jaxdec.xla import hlo
@@ -116,7 +116,7 @@ def make_gradient(
         return _cast_gradients((metrics, grads), params), statistics, mixed
 
     def with_changes(params: PyTree, statistics: PyTree, *args: Any) -> Any:
-        before = Assigning(statistics, no_changes(params, objective.assigned))
+        before = StateWithAssignments(statistics, no_changes(params, objective.assigned))
         (metrics, grads), after, mixed = gradient(params, before, *args)
         return ({**metrics, ASSIGNED: after.changes}, grads), after.statistics, mixed
 
@@ -247,10 +247,10 @@ def _sum(total: Any, outputs: Any) -> Any:
     """Adds metrics and gradients to a running total (None at first), in at least float32."""
     if total is None:
         return outputs
-    return jax.tree.map(lambda a, b: _widened(a) + b, total, outputs)
+    return jax.tree.map(lambda a, b: _widen(a) + b, total, outputs)
 
 
-def _widened(x: jax.Array) -> jax.Array:
+def _widen(x: jax.Array) -> jax.Array:
     return x.astype(jnp.promote_types(x.dtype, jnp.float32))
 
 
@@ -280,8 +280,8 @@ def _microbatch_gradient(
         value, metrics, changed = objective(params, state, frozen, *microbatch, train=True)
         return value, (metrics, changed)
 
-    def differentiate(scale: jax.Array | None) -> loss_scale.Differentiated:
-        own = statistics.statistics if isinstance(statistics, Assigning) else statistics
+    def differentiate(scale: jax.Array | None) -> loss_scale.GradientResult:
+        own = statistics.statistics if isinstance(statistics, StateWithAssignments) else statistics
         old = picked(own, objective.overwritten)
         value, backward, (metrics, changed) = jax.vjp(loss_fn, params, old, has_aux=True)
         weight = metrics.pop(WEIGHT, jnp.ones((), value.dtype))
@@ -294,7 +294,7 @@ def _microbatch_gradient(
         seed = after(known, share)
         grads, new = backward(seed if scale is None else (seed * scale).astype(seed.dtype))
         changed = _replacing(changed, new)
-        return loss_scale.Differentiated(value, grads, metrics | {WEIGHT: weight}, changed)
+        return loss_scale.GradientResult(value, grads, metrics | {WEIGHT: weight}, changed)
 
     value, grads, metrics, changed = loss_scale.gradient(
         differentiate,
@@ -318,7 +318,7 @@ def _microbatch_gradient(
 
 
 def _replacing(statistics: PyTree, arrays: dict[str, jax.Array]) -> PyTree:
-    if isinstance(statistics, Assigning):
+    if isinstance(statistics, StateWithAssignments):
         return statistics._replace(statistics=replaced(statistics.statistics, arrays))
     return replaced(statistics, arrays)
 
@@ -376,4 +376,4 @@ def _zeros(objective: Objective, microbatches: Any, params: PyTree) -> tuple[Met
     metrics = {
         name: jnp.zeros_like(like, x.dtype, shape=()) for name, x in objective.metrics.items()
     }
-    return metrics, jax.tree.map(lambda x: jnp.zeros_like(_widened(x)), params)
+    return metrics, jax.tree.map(lambda x: jnp.zeros_like(_widen(x)), params)

@@ -43,8 +43,8 @@ def for_mixing(
     """
     if not (_may_differ(run) and _can_weigh(run.program)):
         return ()
-    saved = run.processes.on_first(lambda: _saved(folder, run.settings.nodes), ConfigError)
-    if weights := _measured(run) if saved is None else tuple(saved):
+    saved = run.processes.on_first(lambda: _saved_weights(folder, run.settings.nodes), ConfigError)
+    if weights := _measure_weights(run) if saved is None else tuple(saved):
         try:
             validate.validate(run.config, graphs=graphs, loss_weights=weights)
         except ConfigError:  # The run has a feature that `weight_nodes` excludes too.
@@ -61,10 +61,10 @@ def save(run: Run, folder: storage.Path) -> None:
 
 def are_ignored(run: Run) -> bool:
     """Returns whether the weights differ, but the run cannot mix by them."""
-    return _may_differ(run) and not run.settings.loss_weights and bool(_measured(run))
+    return _may_differ(run) and not run.settings.loss_weights and bool(_measure_weights(run))
 
 
-def _saved(folder: storage.Path | None, nodes: int) -> list[float] | None:
+def _saved_weights(folder: storage.Path | None, nodes: int) -> list[float] | None:
     if folder is None or (content := workdir.read_or_empty(folder / FILE)).get("nodes") != nodes:
         return None
     return content["weights"] if checkpoint.is_saved(folder) else None
@@ -80,7 +80,7 @@ def _can_weigh(program: Program) -> bool:
     return not (program.pushes or any(GATHERS & each.collectives for each in traits))
 
 
-def _measured(run: Run) -> Weights:
+def _measure_weights(run: Run) -> Weights:
     """Returns the nodes' mean weights if they differ beyond sampling noise."""
     count = min(BATCHES, run.settings.steps) if run.data.streams() else BATCHES
     batches, weigh = run.data.node_batches(run.data.own_nodes, count), _weigher(run.program)

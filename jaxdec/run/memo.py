@@ -65,22 +65,22 @@ class Memo:
 
         def watch_all(given: ConfigDict) -> None:
             watch(given)
-            object.__setattr__(given, "_fields", fields := _Fields(given._fields, read))
+            object.__setattr__(given, "_fields", fields := _RecordingFields(given._fields, read))
             watched.append(weakref.ref(fields))
 
-        made = task_file.load(config, watch_all)
-        data = jax.tree.leaves((made.train, made.test, made.validation))
-        if made.callbacks or not all(isinstance(x, np.ndarray | jax.Array) for x in data):
-            return made
+        task = task_file.load(config, watch_all)
+        data = jax.tree.leaves((task.train, task.test, task.validation))
+        if task.callbacks or not all(isinstance(x, np.ndarray | jax.Array) for x in data):
+            return task
         # A task that has kept its config may read any field later.
         self._reads.add(names := frozenset(config if watched[0]() is not None else read))
-        return self.setdefault(_values(config, names), made, (data, made.model))
+        return self.setdefault(_values(config, names), task, (data, task.model))
 
     def _bytes(self) -> int:
         return sum(size for _, size in self._entries.values())
 
 
-class Same:
+class IdentityKey:
     """Wraps any object as a key that is equal only for the same object."""
 
     def __init__(self, value: Any):
@@ -90,18 +90,18 @@ class Same:
         return id(self._value)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Same) and other._value is self._value
+        return isinstance(other, IdentityKey) and other._value is self._value
 
 
 def _values(config: ConfigDict, names: frozenset[str]) -> Hashable:
     """Returns a key for the names of a config's fields and groups, and the values of some."""
     fields = config.to_dict()
     leaves, structure = jax.tree.flatten({name: fields.get(name) for name in names})
-    values = (repr(x) if isinstance(x, numbers.Number | str) else Same(x) for x in leaves)
+    values = (repr(x) if isinstance(x, numbers.Number | str) else IdentityKey(x) for x in leaves)
     return frozenset(fields), structure, *values
 
 
-class _Fields(collections.UserDict[str, Any]):
+class _RecordingFields(collections.UserDict[str, Any]):
     """Takes the place of a `ConfigDict`'s own dict, and adds each name that is read to `read`."""
 
     def __init__(self, fields: dict[str, Any], read: set[str]):

@@ -11,11 +11,13 @@ from jaxdec.distributed import engine_table
 from jaxdec.distributed.engine_table import Feature
 from jaxdec.errors import ConfigError
 from jaxdec.models.adapters.base import by_name
-from jaxdec.run.optimizer.shared_state import Exchange
+from jaxdec.run.optimizer.shared_state import StateSharing
 from jaxdec.run.tasks.objective import Objective
 
 
-def matched(settings: Settings, objective: Objective) -> tuple[Settings, Objective]:
+def match_settings_and_model(
+    settings: Settings, objective: Objective
+) -> tuple[Settings, Objective]:
     """Returns the settings for this model, and the objective for this algorithm."""
     params = by_name(objective.pure.params)
     if names := [
@@ -45,11 +47,11 @@ def matched(settings: Settings, objective: Objective) -> tuple[Settings, Objecti
     return settings, objective
 
 
-def exchange(settings: Settings, objective: Objective) -> Exchange | None:
+def exchange(settings: Settings, objective: Objective) -> StateSharing | None:
     """Returns the state that a step exchanges. Asynchronous workers do so between their steps."""
     if not (settings.shared_state and settings.traits.is_synchronous):
         return None
-    return Exchange(objective.state_shapes(settings.shared_state), {})
+    return StateSharing(objective.state_shapes(settings.shared_state), {})
 
 
 def _check_shared(settings: Settings, objective: Objective) -> None:

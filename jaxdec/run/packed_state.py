@@ -20,7 +20,7 @@ from jaxdec.distributed.placement import Placement
 from jaxdec.gossip.packing import unravel
 from jaxdec.run.step import NodeStep
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla.dispatch import Lifted
+from jaxdec.xla.dispatch import PhasedJit
 
 PASS = "packed_state"
 # A longer vector stays apart, because its copies would cost memory and time.
@@ -29,7 +29,7 @@ MAX_LENGTH = 2**16
 
 @jax.tree_util.register_static
 @dataclasses.dataclass(frozen=True)
-class Layout:
+class PackedLayout:
     """Where the leaves of a state lie in its packed form.
 
     Attributes:
@@ -45,7 +45,7 @@ class Layout:
     apart: tuple[int, ...]
 
     @classmethod
-    def of(cls, state: TrainState, specs: TrainState, node_axes: int) -> "Layout":
+    def of(cls, state: TrainState, specs: TrainState, node_axes: int) -> "PackedLayout":
         """Returns the layout of a state whose arrays begin with `node_axes` axes for the nodes."""
         leaves, structure = jax.tree.flatten(_without_step(state))
         spec_of = jax.tree.leaves(jax.tree.broadcast(_without_step(specs), _without_step(state)))
@@ -112,23 +112,25 @@ class Packing:
             stacked = jax.vmap(method, in_axes=(None, 0), axis_size=placement.n)
             return jax.jit(stacked, out_shardings=placement.stacked)
 
-        split = _split_for_gpus if placement.platform == "gpu" else Layout.split
+        split = _split_for_gpus if placement.platform == "gpu" else PackedLayout.split
 
         def packed_step(packed: PackedState, *others: Any, phase: Any) -> Any:
             state = _unpacked(packed, split)
             if sends_first and placement.platform == "gpu":
                 state = dataclasses.replace(state, params=jax.tree.map(_copied_first, state.params))
             state, metrics = node_step(state, *others, phase=phase)
-            return _packed(state, Layout.of(state, specs, node_axes=0), Layout.join), metrics
+            return _packed(
+                state, PackedLayout.of(state, specs, node_axes=0), PackedLayout.join
+            ), metrics
 
         self._specs = specs
-        self._join = for_all_nodes(Layout.join)
-        self._split = for_all_nodes(Layout.split)
+        self._join = for_all_nodes(PackedLayout.join)
+        self._split = for_all_nodes(PackedLayout.split)
         apart: Any = placement.stacked
         if any(map(any, jax.tree.leaves(specs))):
             apart = [x.sharding for x in self.pack(like).apart]
         shardings = PackedState(placement.replicated, placement.stacked, apart, layout=None)
-        self.step: Lifted = placement.lift(
+        self.step: PhasedJit = placement.lift(
             packed_step,
             in_axes=(AXES, *other_axes),
             out_axes=(AXES, 0),
@@ -139,15 +141,15 @@ class Packing:
         """Packs a state, or its `ShapeDtypeStruct`s. The arrays that stay apart are not copied."""
         is_abstract = isinstance(state.step, jax.ShapeDtypeStruct)
         join = self._join.eval_shape if is_abstract else self._join
-        return _packed(state, Layout.of(state, self._specs, node_axes=1), join)
+        return _packed(state, PackedLayout.of(state, self._specs, node_axes=1), join)
 
     def unpack(self, packed: PackedState) -> TrainState:
         """Returns the state. It shares the arrays that stay apart, which the next step donates."""
         return _unpacked(packed, self._split)
 
 
-def _split_for_gpus(layout: Layout, buffers: Sequence[jax.Array]) -> list[list[jax.Array]]:
-    """Like `Layout.split`, but hides from XLA that the arrays come from the same buffer.
+def _split_for_gpus(layout: PackedLayout, buffers: Sequence[jax.Array]) -> list[list[jax.Array]]:
+    """Like `PackedLayout.split`, but hides from XLA that the arrays come from the same buffer.
 
     XLA fuses the readers of an array. It would fuse parts of the backward pass with the updates of
     other layers, and the backward pass would then wait for all-reduces. The barrier copies nothing.
@@ -175,7 +177,7 @@ def _without_step(state: TrainState) -> tuple[PyTree, PyTree, PyTree]:
     return state.params, state.statistics, state.opt_state
 
 
-def _packed(state: TrainState, layout: Layout, join: Callable[..., Any]) -> PackedState:
+def _packed(state: TrainState, layout: PackedLayout, join: Callable[..., Any]) -> PackedState:
     leaves = jax.tree.leaves(_without_step(state))
     buffers = join(layout, [[leaves[i] for i in group] for group in layout.groups])
     return PackedState(state.step, buffers, [leaves[i] for i in layout.apart], layout)

@@ -18,12 +18,12 @@ from jaxdec.run.program import Program
 from jaxdec.run.step import make_node_step
 from jaxdec.topology import isolated
 from jaxdec.workdir.state import AXES, TrainState
-from jaxdec.xla.dispatch import Lifted
+from jaxdec.xla.dispatch import PhasedJit
 
 ALONE = Gossip(isolated(1))
 
 
-def lifted(program: Program, identity: int) -> Lifted:
+def make_peer_step(program: Program, identity: int) -> PhasedJit:
     """Returns `(state, batch, frozen, seed, scale) -> (state, metrics)`, which donates the state.
 
     `scale` multiplies the change of the parameters, in runs whose joiners warm up.
@@ -46,7 +46,7 @@ def lower(program: Program) -> jax.stages.Lowered:
     state = dataclasses.replace(state, opt_state=state.opt_state._replace(fragments=()))
     batch = program.abstract_batch(program.batch_shapes - 1)
     shared = program.placement.abstract_shared((program.model.frozen, np.uint32(0), np.float32(1)))
-    return lifted(program, 0).lower(state, batch, *shared)
+    return make_peer_step(program, 0).lower(state, batch, *shared)
 
 
 def _node_step(
@@ -60,7 +60,7 @@ def _node_step(
 ) -> Any:
     updates = state.opt_state.steps
     algorithm = dataclasses.replace(program.algorithm, sync=None)
-    algorithm = schedules.following(algorithm, state.step, updates)
+    algorithm = schedules.with_step_schedule(algorithm, state.step, updates)
     tx = algorithm.with_schedule(lambda _: program.settings.schedule(state.step))(ALONE)
 
     def update(grads: PyTree, outer: LocalStepsState, params: PyTree, **extra: Any) -> Any:

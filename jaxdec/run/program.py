@@ -24,18 +24,18 @@ from jaxdec.run import packed_state
 from jaxdec.run.initialization import frozen_initializer, params_initializer
 from jaxdec.run.optimizer import clocks
 from jaxdec.run.optimizer.algorithm import Algorithm, averages_gradients
-from jaxdec.run.optimizer.given_rounds import GivenRounds
+from jaxdec.run.optimizer.given_rounds import DynamicRounds
 from jaxdec.run.packed_state import Packing
 from jaxdec.run.processes import Processes
 from jaxdec.run.shares import Shares
-from jaxdec.run.step import NodeStep, Overlapped, make_node_step
+from jaxdec.run.step import NodeStep, OverlappedGossip, make_node_step
 from jaxdec.run.tasks.objective import MeshObjective, Objective
 from jaxdec.run.train_step import TrainStep
 from jaxdec.topology import Topology
 from jaxdec.workdir import array_names, evaluation_point, scale_state
 from jaxdec.workdir.state import AXES, TrainState, state_shapes
 from jaxdec.xla import compiler, overlap
-from jaxdec.xla.dispatch import Lifted
+from jaxdec.xla.dispatch import PhasedJit
 
 RECALIBRATE_BATCHES = 10
 
@@ -58,7 +58,7 @@ class Program:
       frozen_specs: How the frozen parameters are sharded within a node.
       starts: The stacked parameters and statistics of `own_nodes`, unless all start alike.
       shares: Each node's number of microbatches, unless all have `settings.accumulate`.
-      like: A program with the same code and another seed, whose traced functions this one uses.
+      template: A program with the same code and another seed, whose traced functions this one uses.
     """
 
     settings: Settings
@@ -74,7 +74,7 @@ class Program:
     frozen_specs: PyTree = REPLICATED
     starts: tuple[PyTree, PyTree] | None = None
     shares: Shares | None = None
-    like: "Program | None" = dataclasses.field(default=None, repr=False)
+    template: "Program | None" = dataclasses.field(default=None, repr=False)
 
     @property
     def own_nodes(self) -> tuple[int, ...]:
@@ -117,7 +117,7 @@ class Program:
         return self.algorithm(self.gossip)
 
     @functools.cached_property
-    def given_rounds(self) -> GivenRounds | None:
+    def given_rounds(self) -> DynamicRounds | None:
         """The source of each step's graph and masses, if the compiled step takes them as data."""
         settings = self.settings
         if not (settings.graph_is_data or settings.has_masses):
@@ -133,12 +133,12 @@ class Program:
                 "config.local_steps=1 with the outer optimizer 'fedavg' on the topology 'complete'"
             )
         own = self.count_examples() if settings.weight_nodes == "examples" else []
-        return GivenRounds(
+        return DynamicRounds(
             settings,
             lambda: self.placement.gather_own(np.array(own)),
             all_reduces,
             self.algorithm.pattern,
-            clocks.of_method(self.algorithm, self.gossip, self.model.params),
+            clocks.method_counters(self.algorithm, self.gossip, self.model.params),
         )
 
     @property
@@ -207,7 +207,7 @@ class Program:
         return TrainStep(lifted, frozen, self.placement, specs, self.given_rounds, phases, packing)
 
     @functools.cached_property
-    def _jitted_steps(self) -> tuple[Lifted, Packing | None]:
+    def _jitted_steps(self) -> tuple[PhasedJit, Packing | None]:
         """The step for plain and for packed states. They keep what the memory check compiles."""
         step, placement = self.node_step(self.tx, self.settings.seed), self.placement
         others = (0, None) if self.given_rounds is None else (0, None, None)
@@ -237,7 +237,7 @@ class Program:
         if communication.overlaps_gradient(self.settings, platform):
             replaces_params = self.settings.algorithm.name in algorithms.ON_MIXED
             replaces_params &= self.settings.gossip_momentum is None  # It needs W x − x.
-            overlapped = Overlapped(self.gossip, self.algorithm, replaces_params, interleave)
+            overlapped = OverlappedGossip(self.gossip, self.algorithm, replaces_params, interleave)
         elif self.placement.mesh is not None and not has_two_hops:
             # XLA cannot start or finish an outside transfer in the middle of a loop.
             is_chained = self.settings.algorithm.gossips and hierarchical
@@ -369,9 +369,9 @@ class Program:
         return TrainState(replicated, self.gossip.specs, replicated, opt_state)
 
     @functools.cached_property
-    def _lifted_init(self) -> Lifted:
-        if self.like is not None:
-            return self.like._lifted_init
+    def _lifted_init(self) -> PhasedJit:
+        if self.template is not None:
+            return self.template._lifted_init
         shardings = self.placement.shardings(self.state_specs.opt_state)
         return self.placement.lift(self.tx.init, donate_argnums=(), out_shardings=shardings)
 

@@ -62,7 +62,7 @@ def at_step(state: optax.OptState, step: jax.Array, updates: jax.Array) -> optax
     return jax.tree.map(visit, state, is_leaf=_is_state)
 
 
-def following(algorithm: Algorithm, step: jax.Array, updates: jax.Array) -> Algorithm:
+def with_step_schedule(algorithm: Algorithm, step: jax.Array, updates: jax.Array) -> Algorithm:
     """Returns an algorithm that applies `at_step` before each update of the user's optimizer."""
     if (make := algorithm.own) is None:
         return algorithm

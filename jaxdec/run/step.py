@@ -11,7 +11,7 @@ import optax
 
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.keywords import FUNCTIONS, NODE_KEY, STEP, node_key
-from jaxdec.gossip import Delivered, Gossip
+from jaxdec.gossip import Gossip, PrecomputedGossip
 from jaxdec.models.adapters.base import by_name, replaced
 from jaxdec.run.gradient import VALUE, Interleave, Mix, make_gradient, make_value_fn
 from jaxdec.run.shares import Shares
@@ -25,7 +25,7 @@ NodeStep = Callable[..., tuple[TrainState, dict[str, jax.Array]]]
 
 
 @dataclasses.dataclass(frozen=True)
-class Overlapped:
+class OverlappedGossip:
     """Overlaps the gossip of the parameters with the computation of the gradient.
 
     Attributes:
@@ -63,7 +63,7 @@ class Overlapped:
             params, delta = mixed, jax.tree.map(jnp.zeros_like, mixed)
         else:
             delta = jax.tree.map(jnp.subtract, mixed, params)
-        return params, self.algorithm(Delivered(self.gossip.topology, delta=delta))
+        return params, self.algorithm(PrecomputedGossip(self.gossip.topology, delta=delta))
 
 
 def make_node_step(
@@ -75,7 +75,7 @@ def make_node_step(
     axes: str | tuple[str, ...] = "node",
     unrolled_ends: bool = False,
     in_halves: bool = False,
-    overlapped: Overlapped | None = None,
+    overlapped: OverlappedGossip | None = None,
     extra_args: Collection[str] = (),
     shares: Shares | None = None,
     may_search: bool = False,

@@ -10,11 +10,11 @@ import numpy as np
 from jaxdec import data
 from jaxdec._typing import PyTree
 from jaxdec.distributed.placement import REPLICATED, Placement
-from jaxdec.run.optimizer.given_rounds import GivenRounds
+from jaxdec.run.optimizer.given_rounds import DynamicRounds
 from jaxdec.run.packed_state import PackedState, Packing
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla.dispatch import Lifted
-from jaxdec.xla.per_node import Simulated
+from jaxdec.xla.dispatch import PhasedJit
+from jaxdec.xla.per_node import SimulatedFunction
 
 
 class TrainStep:
@@ -22,11 +22,11 @@ class TrainStep:
 
     def __init__(
         self,
-        lifted: Lifted,
+        lifted: PhasedJit,
         frozen: PyTree,
         placement: Placement,
         specs: PyTree = REPLICATED,
-        given: GivenRounds | None = None,
+        given: DynamicRounds | None = None,
         phases: Sequence[int] = (),
         packing: Packing | None = None,
     ):
@@ -43,7 +43,7 @@ class TrainStep:
         There is a message only if the nodes are simulated on one device node by node, rather than
         with `jax.vmap`. Otherwise, and before the first step, the value is None.
         """
-        return self.lifted.note if isinstance(self.lifted, Simulated) else None
+        return self.lifted.note if isinstance(self.lifted, SimulatedFunction) else None
 
     def pack(self, state: TrainState) -> TrainState | PackedState:
         """Joins the state's small arrays into flat buffers, which cuts the dispatch overhead.
@@ -56,7 +56,7 @@ class TrainStep:
         """Undoes `pack`. On a mesh of several processes, all of them must call this."""
         return state if self._packing is None else self._packing.unpack(state)
 
-    def jitted_for(self, state: TrainState | PackedState) -> Lifted:
+    def jitted_for(self, state: TrainState | PackedState) -> PhasedJit:
         """Returns the jitted function that takes a state of this form."""
         if self._packing is not None and isinstance(state, PackedState):
             return self._packing.step

@@ -31,7 +31,7 @@ from collections.abc import Iterable, Iterator
 import numpy as np
 
 from jaxdec.runtime_model.compute import Compute
-from jaxdec.runtime_model.network import Free, Network, Round
+from jaxdec.runtime_model.network import Free, Network, NetworkRound
 from jaxdec.topology import Topology
 
 OVERLAPS = ("previous", "step", "backward", "none")
@@ -66,15 +66,15 @@ class Work:
     wire: float = 1.0
     sent_at: tuple[float, ...] = ()
 
-    def rounds(self, topology: Topology, network: Network, parts: int = 1) -> list[Round]:
-        """Returns one `Round` per mixing matrix. A `Round` predicts when messages arrive.
+    def rounds(self, topology: Topology, network: Network, parts: int = 1) -> list[NetworkRound]:
+        """Returns one `NetworkRound` per mixing matrix, which predicts when messages arrive.
 
         The parameters are sent in `parts` messages of equal size.
         """
         summed = topology.means if len(topology.means) < topology.period else ()
         shares = [1.0 if phase in summed else self.wire for phase in range(topology.period)]
         return [
-            Round(topology, phase, network, share * self.size / parts)
+            NetworkRound(topology, phase, network, share * self.size / parts)
             for phase, share in enumerate(shares)
         ]
 

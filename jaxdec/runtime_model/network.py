@@ -145,7 +145,7 @@ class Everyone(Topology):
 Free = dict[str, np.ndarray]  # the time at which each link is next idle, by kind: [links, draws]
 
 
-class Round:
+class NetworkRound:
     """Models the transfers of one gossip round on a network.
 
     All messages that a NIC sends in one round share its bandwidth, and finish sending at the same
@@ -165,14 +165,14 @@ class Round:
     def __init__(self, topology: Topology, phase: int, network: Network, size: float):
         self._network, self._size, self._n = network, size, topology.n
         self._hosts = np.arange(topology.n) // network.devices
-        self._merged: Round | None = None
+        self._merged: NetworkRound | None = None
         self._local = local = topology.local
         if topology.outer is not None and local > 1 and network.devices % local == 0:
             # Hierarchical gossip: each device sends its shard of the group's mean.
-            self._merged = Round(topology.outer, phase, network.grouped(local), size)
+            self._merged = NetworkRound(topology.outer, phase, network.grouped(local), size)
         self._is_sum = topology.is_mean(phase) and self._merged is None
         exchanges = [] if self._merged or self._is_sum else topology.rounds[phase]
-        self._exchanges = [_Exchange.of(source, self._hosts) for source, _ in exchanges]
+        self._exchanges = [_Permutation.of(source, self._hosts) for source, _ in exchanges]
         # The number of messages sent within the host and to other hosts: [2, nodes, 1].
         self._sent = np.zeros((2, topology.n, 1))
         self._is_all_to_all = isinstance(topology, Everyone) and topology.n > 1
@@ -294,7 +294,7 @@ class Round:
         return np.maximum(arrived, free["in"] + self._network.between.latency)
 
     def _transfer_merged(
-        self, outer: "Round", ready: np.ndarray, free: Free, meets: bool
+        self, outer: "NetworkRound", ready: np.ndarray, free: Free, meets: bool
     ) -> np.ndarray:
         """Returns the time at which each node finishes a round of hierarchical gossip.
 
@@ -310,7 +310,7 @@ class Round:
         return np.repeat(outer.transfer(of_hosts + half, free, meets) + half, devices, axis=0)
 
 
-class _Exchange(NamedTuple):
+class _Permutation(NamedTuple):
     """The senders and receivers of one `ppermute`, as arrays with one entry per node."""
 
     source: np.ndarray
@@ -319,7 +319,7 @@ class _Exchange(NamedTuple):
     target: np.ndarray  # the node that it sends to, or itself if it does not send
 
     @classmethod
-    def of(cls, source: tuple[int, ...], hosts: np.ndarray) -> "_Exchange":
+    def of(cls, source: tuple[int, ...], hosts: np.ndarray) -> "_Permutation":
         sources, everyone = np.array(source), np.arange(len(source))
         receives = sources != everyone
         target = everyone.copy()

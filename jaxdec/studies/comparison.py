@@ -13,7 +13,7 @@ from jaxdec import errors, storage
 from jaxdec.config.task import VALIDATION
 from jaxdec.loop.results.result import Result
 from jaxdec.studies import conditions, criteria, quantities, tables, tuning
-from jaxdec.studies.layout import Layout
+from jaxdec.studies.layout import TableLayout
 from jaxdec.studies.outcome import BYTES, RATE, SECONDS, Outcome, mean_and_error, usable
 
 with epy.lazy_imports():  # They take a second, and only plots and tables need them.
@@ -61,7 +61,7 @@ class Comparison:
         "NAME_sem" holds the standard error. "seeds" is the number of runs that were averaged.
         "diverged" is the number of the variant's runs that diverged.
         """
-        found, layout = [], Layout(self.rows)
+        found, layout = [], TableLayout(self.rows)
         for name, row in self.rows.items():
             runs = usable(row.runs)
             line: dict[str, Any] = {"variant": layout.method[name]}
@@ -183,7 +183,7 @@ class Comparison:
     def _csv(self, x: str, **time: Any) -> str:
         names = {id(run): name for name, runs in self.outcomes.items() for run in runs}
         lines, of_nodes = [], dict[str, Any]()
-        axis, methods = self._axis(x, **time)[0], Layout(self.rows).method
+        axis, methods = self._axis(x, **time)[0], TableLayout(self.rows).method
         for label, runs in self.runs.items():
             for run in runs:
                 name = names.get(id(run), label)

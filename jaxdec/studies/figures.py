@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 
 from jaxdec.loop.reporting import plots
 from jaxdec.studies import conditions
-from jaxdec.studies.layout import Layout
+from jaxdec.studies.layout import TableLayout
 from jaxdec.studies.outcome import mean_and_error, status, usable
 from jaxdec.studies.quantities import Axis, Rows
 
@@ -22,7 +22,7 @@ _UNITS = {"bytes": "B", "tokens": "", "examples": ""}  # These axes count in k, 
 
 def curves(rows: Rows, x: str, y: str, axis: Axis, labels: tuple[str, str]) -> Figure:
     """Draws each row's metric `y` during training. `labels` are those of the two axes."""
-    layout = Layout(rows)
+    layout = TableLayout(rows)
     figure = _panels(layout)
     for axes, column in zip(figure.axes, layout.columns, strict=True):
         for method, (name, *_) in column.items():
@@ -44,7 +44,7 @@ def curves(rows: Rows, x: str, y: str, axis: Axis, labels: tuple[str, str]) -> F
 
 def finals(rows: Rows, field: str, y: str, ylabel: str) -> Figure:
     """Draws each method's final metric `y` against a field. One that lacks it gets a level line."""
-    layout = Layout(rows, [field])
+    layout = TableLayout(rows, [field])
     figure = _panels(layout)
     placed = {k: x for k, x in rows.items() if field in x.condition or field in x.settings}
     values = {name: row.settings.get(field) for name, row in placed.items()}
@@ -88,7 +88,7 @@ def _is_geometric(values: Sequence[float]) -> bool:
     return bool(logarithmic.min() / logarithmic.sum() > linear.min() / linear.sum())
 
 
-def _panels(layout: Layout) -> Figure:
+def _panels(layout: TableLayout) -> Figure:
     count = len(layout.columns)
     across = 2 if count == 4 else min(count, 3)
     down = math.ceil(count / across)
@@ -104,7 +104,7 @@ def _panels(layout: Layout) -> Figure:
     return figure
 
 
-def _style(layout: Layout, method: str) -> dict[str, Any]:
+def _style(layout: TableLayout, method: str) -> dict[str, Any]:
     i = layout.methods.index(method)
     return {"color": f"C{i}", "linestyle": ("-", "--", ":")[i % 3]}  # Curves often coincide.
 

@@ -4,10 +4,10 @@ import collections
 from collections.abc import Collection, Mapping
 
 from jaxdec.studies.conditions import CONDITION, short, shown
-from jaxdec.studies.tuning import Row
+from jaxdec.studies.tuning import MethodResult
 
 
-class Layout:
+class TableLayout:
     """The place of each row in a table or a figure.
 
     A condition that several methods vary gets columns or panels. One that only one method varies
@@ -25,7 +25,7 @@ class Layout:
       values: For each column, its values of `fields` as text.
     """
 
-    def __init__(self, rows: Mapping[str, Row], without: Collection[str] = ()):
+    def __init__(self, rows: Mapping[str, MethodResult], without: Collection[str] = ()):
         labels = collections.defaultdict(set)
         for row in rows.values():
             for field in row.condition:

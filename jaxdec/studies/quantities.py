@@ -10,14 +10,14 @@ from etils import epy
 
 from jaxdec.errors import ConfigError
 from jaxdec.studies import conditions, criteria, tables
-from jaxdec.studies.layout import Layout
+from jaxdec.studies.layout import TableLayout
 from jaxdec.studies.outcome import BYTES, RATE, Outcome, status, usable
-from jaxdec.studies.tuning import Row
+from jaxdec.studies.tuning import MethodResult
 
 with epy.lazy_imports():
     from matplotlib import ticker
 
-Rows = Mapping[str, Row]
+Rows = Mapping[str, MethodResult]
 Axis = Callable[[str, Outcome, Sequence[int]], Any]  # Takes a row's name, a run and its steps.
 
 
@@ -33,7 +33,7 @@ class Quantity(NamedTuple):
 def settings(rows: Rows) -> list[Quantity]:
     """Returns the learning rate and the other tuned fields."""
 
-    def text(row: Row, field: str) -> str:
+    def text(row: MethodResult, field: str) -> str:
         if row.has_only_diverged:
             return "–"
         value = row.settings.get(field)
@@ -54,7 +54,7 @@ def scores(rows: Rows, metric: str, title: str, sign: int | None) -> tuple[Quant
     is_share = not any(x > 1 for own in finals.values() for x in own)
     scale = 100 if is_share and criteria.measure(metric).endswith("accuracy") else 1
     texts = tables.estimates({name: np.multiply(x, scale) for name, x in finals.items()})
-    layout, paired, best = Layout(rows), dict[str, list[float]](), []
+    layout, paired, best = TableLayout(rows), dict[str, list[float]](), []
     for column in layout.columns:
         names = [name for each in column.values() for name in each]
         for first in column.get(layout.methods[0], ()):
@@ -127,14 +127,16 @@ def table(rows: Rows, quantities: Sequence[Quantity], *, is_validation: bool) ->
     footer += dict.fromkeys(row.how for row in rows.values() if row.how)
     footer += ["† Edge of the grid."] * any(row.edges for row in rows.values())
     shown = [x for x in (*quantities, sent, seeds, notes) if any(x.texts.values())]
-    if (layout := Layout(rows)).fields:
+    if (layout := TableLayout(rows)).fields:
         return _by_condition(layout, shown, footer)
     lines = [[str(name), *(x.texts.get(name, "") for x in shown)] for name in rows]
     bold = [(list(rows).index(name), j) for j, x in enumerate(shown, 1) for name in x.best]
     return tables.Table(["method", *(x.title for x in shown)], lines, footer, bold)
 
 
-def _by_condition(layout: Layout, shown: Sequence[Quantity], footer: list[str]) -> tables.Table:
+def _by_condition(
+    layout: TableLayout, shown: Sequence[Quantity], footer: list[str]
+) -> tables.Table:
     """Returns a table with a column per condition, and a block of rows per quantity."""
     lines: list[list[str]] = []
     bold, headings = [], []
@@ -160,7 +162,7 @@ def _sent(runs: Sequence[Outcome]) -> str:
     return "–" if math.isnan(sent) else ticker.EngFormatter("B", places=1)(sent)
 
 
-def _note(row: Row, is_validation: bool) -> str:
+def _note(row: MethodResult, is_validation: bool) -> str:
     if not row.runs:
         return "no run has the best settings"
     is_other = row.runs[0].is_validated and not is_validation and usable(row.runs)

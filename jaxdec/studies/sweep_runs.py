@@ -35,7 +35,7 @@ from jaxdec.workdir import lock
 
 
 @dataclasses.dataclass
-class Request:
+class SweepRun:
     """A run of a sweep.
 
     Attributes:
@@ -77,8 +77,8 @@ def groups(configs: Sequence[ConfigDict], most: int) -> list[list[int]]:
 
 
 def train(
-    requests: Sequence[Request], folder: storage.Path, most: int, jobs: int
-) -> Iterator[list[Request]]:
+    requests: Sequence[SweepRun], folder: storage.Path, most: int, jobs: int
+) -> Iterator[list[SweepRun]]:
     """Trains the runs in `jobs` processes, and yields them with complete rows as they end."""
     if jobs == 1:
         yield from _train_here(requests, folder, most)
@@ -137,16 +137,16 @@ def _job(batch: bytes, folder: storage.Path) -> bytes:
     return cloudpickle.dumps(done)
 
 
-def _grouped(requests: Sequence[Request], most: int) -> list[list[Request]]:
+def _grouped(requests: Sequence[SweepRun], most: int) -> list[list[SweepRun]]:
     indices = groups([request.config for request in requests], most)
     return [[requests[i] for i in members] for members in indices]
 
 
 def _train_here(
-    requests: Sequence[Request], folder: storage.Path, most: int
-) -> Iterator[list[Request]]:
+    requests: Sequence[SweepRun], folder: storage.Path, most: int
+) -> Iterator[list[SweepRun]]:
     families, memo = [], Memo()
-    of_trial: dict[trials.Trial, Request] = {}
+    of_trial: dict[trials.Trial, SweepRun] = {}
     for alike in _grouped(requests, len(requests)):
         families.append(_family(alike, folder, most, memo, is_only_run=len(requests) == 1))
         of_trial.update(zip(families[-1].trials, alike, strict=True))
@@ -158,8 +158,8 @@ def _train_here(
 
 
 def _family(
-    requests: Sequence[Request], folder: storage.Path, most: int, memo: Memo, *, is_only_run: bool
-) -> trials.Family:
+    requests: Sequence[SweepRun], folder: storage.Path, most: int, memo: Memo, *, is_only_run: bool
+) -> trials.TrialFamily:
     """Checks runs that differ only in seed and learning rate, by building the first."""
     first, lift = requests[0], None
 
@@ -170,17 +170,17 @@ def _family(
         except ConfigError as error:
             raise type(error)(f"runs like {first.row['overrides']}: {error}") from error
 
-    def trial(request: Request) -> trials.Trial:
+    def make_trial(request: SweepRun) -> trials.Trial:
         own = folder / request.row["workdir"]
 
         def compare_modules() -> None:
             if request.config.check_workdir:
                 request.changed = request.code.record(request.config, own)
-                made.is_ongoing |= bool(request.changed)  # The sweep reports it as unfinished.
+                trial.is_ongoing |= bool(request.changed)  # The sweep reports it as unfinished.
 
         experiment = functools.partial(Experiment, request.config, lift=lift)
         rate = request.config.algorithm.learning_rate
-        made = trials.Trial(
+        trial = trials.Trial(
             experiment,
             memo,
             own,
@@ -189,7 +189,7 @@ def _family(
             is_ongoing=request.is_ongoing,
             when_built=compare_modules,
         )
-        return made
+        return trial
 
     with naming(), silenced():
         workdir = folder / first.row["workdir"]
@@ -199,8 +199,8 @@ def _family(
             lift = "simulate"
             example = Experiment(first.config, lift=lift).build(folder=workdir, memo=memo)
         has_task = first.config.task.file is not None
-        return trials.Family(
-            list(map(trial, requests)),
+        return trials.TrialFamily(
+            list(map(make_trial, requests)),
             example,
             batched.with_named_rate,
             naming,

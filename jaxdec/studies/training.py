@@ -113,7 +113,7 @@ def compare(
     root = None if workdir is None else storage.path(workdir, "workdir")
 
     # Check every variant first, so that a mistake in the last one does not appear hours later.
-    families: dict[str, trials.Family] = {}
+    families: dict[str, trials.TrialFamily] = {}
     entries: dict[trials.Trial, workdirs.Entry] = {}
     configs = {}
     bases = {str(k): merged(shared, replayable(x)) for k, x in (conditions or {}).items()}
@@ -208,7 +208,7 @@ def _family(
     root: storage.Path | None,
     path: _Path,
     memo: Memo,
-) -> trials.Family:
+) -> trials.TrialFamily:
     """Checks a variant by building one of its runs, and returns those of all seeds and rates."""
     first = trials.Trial(functools.partial(variant.experiment, seeds[0], variant.rates[0]), memo)
     experiment = first.experiment()
@@ -232,7 +232,7 @@ def _family(
         )
         for rate, seed in itertools.product(variant.rates, seeds)
     ]
-    return trials.Family(
+    return trials.TrialFamily(
         members,
         example,
         variant.with_rate,

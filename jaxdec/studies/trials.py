@@ -73,19 +73,21 @@ class Trial:
     metrics: tuple[str, ...] = ()
     result: Result | None = None
 
-    def build(self, processes: Processes, experiment: Experiment, like: Run | None = None) -> Run:
+    def build(
+        self, processes: Processes, experiment: Experiment, template_run: Run | None = None
+    ) -> Run:
         """Builds the run. It draws no plots, because the study has one figure for all."""
         model = experiment.task and experiment.task.model
         calls_user = experiment.task is None or builders.is_builder(model)
         if before := calls_user and module_state.snapshot(model):
             self.memo.set_state(module_state.variables(model))  # A callback may have changed it.
-        run = experiment.build(processes, self.folder, like, self.memo)
+        run = experiment.build(processes, self.folder, template_run, self.memo)
         self.sets_module = calls_user and processes.any(module_state.snapshot(model) != before)
         if self.sets_module:
             del run  # Two models may not fit into memory.
             jax.clear_caches()  # The user's jitted functions have kept traces of the former state.
             self.memo.clear()
-            run = self.experiment().build(processes, self.folder, like, self.memo)
+            run = self.experiment().build(processes, self.folder, template_run, self.memo)
         if (folder := self.folder) is not None and corrections.of_run(run):
             processes.on_first(lambda: corrections.set_aside(folder), ConfigError)
         self.when_built()
@@ -119,7 +121,7 @@ class Trial:
         return training_loss.compute(run, mean, self.folder)
 
 
-class Family:
+class TrialFamily:
     """Runs that are described alike except for their seed and learning rate.
 
     Args:
@@ -180,9 +182,9 @@ class Family:
             run.shared["code"] = batched.code_of(run.program)
         return run.shared["code"] if self.code_may_differ else self, run.settings.loss_weights
 
-    def programs(self, run: Run) -> batched.Programs | None:
+    def programs(self, run: Run) -> batched.SharedPrograms | None:
         """Returns jitted functions for the runs with the code of `run`, if they can share any."""
-        return batched.Programs(run, self._with_rate) if self._shares else None
+        return batched.SharedPrograms(run, self._with_rate) if self._shares else None
 
 
 def capacity(program: Program) -> int:
@@ -194,7 +196,7 @@ def capacity(program: Program) -> int:
         return count
     devices = program.placement.n // program.placement.nodes_per_device
     # Runs that are stacked keep their initial states too.
-    each = devices * device_memory.needed(program) + tree_bytes(program.abstract_state())
+    each = devices * device_memory.step_bytes(program) + tree_bytes(program.abstract_state())
     return min(count, int((device_memory.limit() or 0) // each))
 
 
@@ -219,12 +221,12 @@ def _batch_size(run: Run, count: int, most: int) -> int:
 class _Batch(NamedTuple):
     """Runs of one family that are on one device at the same time."""
 
-    family: Family
+    family: TrialFamily
     rate: float | None  # The learning rate, if it is a constant of the compiled step.
     trials: Sequence[Trial]
 
 
-def train(families: Sequence[Family], console: Console) -> Iterator[Sequence[Trial]]:
+def train(families: Sequence[TrialFamily], console: Console) -> Iterator[Sequence[Trial]]:
     """Trains all runs, shows the progress on `console`, and yields the runs as they end.
 
     Runs that had finished before come first, so that a workdir of another experiment is reported
@@ -276,7 +278,7 @@ def train(families: Sequence[Family], console: Console) -> Iterator[Sequence[Tri
             yield from at_once(batches[first : first + len(devices)])
 
 
-def _check_same_loss(families: Sequence[Family]) -> None:
+def _check_same_loss(families: Sequence[TrialFamily]) -> None:
     unweighted = next((family for family in families if family.ignores_weights), None)
     if unweighted is not None and any(family.all_reduces for family in families):
         with unweighted.naming():
@@ -323,12 +325,14 @@ class _Device:
 
     def __init__(self, device: jax.Device | None):
         self._device = device
-        self._programs: dict[tuple[Family, float | None, Hashable], batched.Programs | None] = {}
+        self._programs: dict[
+            tuple[TrialFamily, float | None, Hashable], batched.SharedPrograms | None
+        ] = {}
         # Frozen arrays and their copies, by id. Holding an array keeps its id from being reused.
         self._copies: dict[int, tuple[jax.Array, jax.Array]] = {}
 
     @contextlib.contextmanager
-    def scope(self, family: Family) -> Iterator[None]:
+    def scope(self, family: TrialFamily) -> Iterator[None]:
         """Makes this the default device, and names `family` in errors."""
         selected = jax.default_device(self._device) if self._device else contextlib.nullcontext()
         with selected, family.naming():
@@ -350,7 +354,7 @@ class _Device:
 
     def programs(
         self, batch: _Batch, code: Hashable, context: RunContext, rate: float
-    ) -> batched.Programs | None:
+    ) -> batched.SharedPrograms | None:
         """Returns the `Programs` of a run. They are new unless an earlier run has the same code."""
         key = batch.family, batch.rate, code
         if key not in self._programs:
@@ -359,12 +363,12 @@ class _Device:
                 programs.prepare(context.state, rate)
         return self._programs[key]
 
-    def keep_only(self, used: Collection[batched.Programs | None]) -> None:
+    def keep_only(self, used: Collection[batched.SharedPrograms | None]) -> None:
         """Frees the other programs."""
         self._programs = {key: x for key, x in self._programs.items() if x and x in used}
 
 
-def _reporter(context: RunContext, programs: batched.Programs | None) -> Reporter:
+def _reporter(context: RunContext, programs: batched.SharedPrograms | None) -> Reporter:
     """Returns the reporter of a run, which shares what `programs` have compiled and counted."""
     run = context.run
     shared = (programs.evaluation(run), programs.traffic(run)) if programs else ()
@@ -386,8 +390,8 @@ def _train_at_once(devices: Sequence[_Device], batches: Sequence[_Batch], bar: P
                 alike = collections.defaultdict(list)
                 first_with: dict[float | None, Run] = {}  # By the learning rate.
                 for trial in batch.trials:
-                    experiment, like = trial.experiment(), first_with.get(trial.rate)
-                    run = device.moved(trial.build(JAX_PROCESSES, experiment, like))
+                    experiment, template_run = trial.experiment(), first_with.get(trial.rate)
+                    run = device.moved(trial.build(JAX_PROCESSES, experiment, template_run))
                     if trial.sets_module:
                         for each in devices:
                             each.keep_only(())

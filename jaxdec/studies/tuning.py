@@ -23,7 +23,7 @@ UNTUNED = "Not tuned, for lack of a validation loss or the mean model's training
 
 
 @dataclasses.dataclass(frozen=True)
-class Row:
+class MethodResult:
     """A method in one condition, at one choice of settings.
 
     Attributes:
@@ -75,7 +75,7 @@ def groups(runs: Sequence[Outcome]) -> list[list[Outcome]]:
     return grouped(runs, conditions.among(deciding, conditions.tunable(runs)))
 
 
-def rows(label: str, runs: Sequence[Outcome]) -> dict[str, Row]:
+def rows(label: str, runs: Sequence[Outcome]) -> dict[str, MethodResult]:
     """Returns a label's rows by their names. Each condition is tuned by itself.
 
     The runs with validation data choose among the hyperparameters in which they differ. Without
@@ -88,7 +88,7 @@ def rows(label: str, runs: Sequence[Outcome]) -> dict[str, Row]:
     fields = conditions.among([run for run in runs if run.only_tunes], tuned)
     fields += conditions.among([run for run in runs if not run.only_tunes], tuned)
     fields += [CONDITION] * any(CONDITION in run.settings for run in runs)
-    alike: dict[str, list[Row]] = {}
+    alike: dict[str, list[MethodResult]] = {}
     for group in groups(runs):
         for row in _of_group(label, group):
             condition = {x: (row.runs or group)[0].settings.get(x) for x in fields}
@@ -104,7 +104,7 @@ def rows(label: str, runs: Sequence[Outcome]) -> dict[str, Row]:
     return {row.name(): row for row in found}
 
 
-def _of_group(label: str, runs: Sequence[Outcome]) -> list[Row]:
+def _of_group(label: str, runs: Sequence[Outcome]) -> list[MethodResult]:
     if criteria.have_validation(runs):
         deciding = [run for run in runs if run.only_tunes] or runs
         if len(splits := {run.settings.get(SPLIT) for run in deciding}) > 1:
@@ -122,23 +122,23 @@ def _of_group(label: str, runs: Sequence[Outcome]) -> list[Row]:
 
 def _tuned(
     deciding: Sequence[Outcome], reported: Sequence[Outcome], criterion: Criterion
-) -> list[Row]:
+) -> list[MethodResult]:
     if not (fields := varying(run.settings for run in deciding)):
-        return [Row(runs) for runs in _apart(reported)]
+        return [MethodResult(runs) for runs in _apart(reported)]
     tried = grouped(deciding, fields)
     hopeful = [run for runs in tried if not any(x.diverged for x in runs) for run in runs]
     has_ended = all(run.summary for run in hopeful)
     if not (has_ended and all(criterion.metric in run.metrics for run in hopeful)):
-        return [Row(runs, how=UNTUNED if has_ended else POSTPONED) for runs in tried]
+        return [MethodResult(runs, how=UNTUNED if has_ended else POSTPONED) for runs in tried]
     scores = [({x: own[0].settings.get(x) for x in fields}, _mean(own, criterion)) for own in tried]
     best, score = min(scores, key=lambda each: criterion.sign * each[1])
     if criterion.sign * score == math.inf:
-        return [Row(tried[0], scores=scores)]
+        return [MethodResult(tried[0], scores=scores)]
     edges = [x for x in fields if _is_edge(best[x], [values[x] for values, _ in scores])]
     title = criteria.title(criterion.metric, is_validation=True)
     how = BY_TRAINING if criterion.metric == TRAINING_LOSS else f"Tuned on {title}."
     at_best = [run for run in reported if all(run.settings.get(x) == best[x] for x in fields)]
-    return [Row(runs, best, edges, scores, how) for runs in _apart(at_best) or [[]]]
+    return [MethodResult(runs, best, edges, scores, how) for runs in _apart(at_best) or [[]]]
 
 
 def _mean(runs: Sequence[Outcome], criterion: Criterion) -> float:

@@ -32,7 +32,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.planning.audit.targets import rate
 from jaxdec.planning.runtime import fitting, host, spmd, traces
 from jaxdec.planning.runtime.fitting import Line, Point
-from jaxdec.planning.runtime.profile import Calibration, Model, Profile
+from jaxdec.planning.runtime.profile import Calibration, ModelProfile, Profile
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.runtime_model.network import Link
@@ -96,7 +96,7 @@ def of_processes(
         parameters in separate groups (buckets).
     """
     if run.settings.is_bucketed:
-        steps = host.Engine(world, run.program, run.data).time_steps(WARM, least)[:2]
+        steps = host.HostStepTimer(world, run.program, run.data).time_steps(WARM, least)[:2]
     else:
         steps = spmd.time_gradients(run, run.config.steps - WARM)
     every = np.array(world.all_gather(np.array(steps)))  # [nodes, 2, steps]
@@ -182,7 +182,7 @@ def _profile(
     return Profile(
         machine=f"{hosts * devices} × {jax.devices()[0].device_kind}, {platform.node()}",
         engine=engine,
-        model=Model(program.model_name, program.model.bytes, buckets),
+        model=ModelProfile(program.model_name, program.model.bytes, buckets),
         compute=dataclasses.replace(gradients, source="as measured"),
         between=link,
         update=float(np.median(update)),

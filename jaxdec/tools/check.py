@@ -231,7 +231,7 @@ class Check:
             always_sends = all(size for _, size in run.traffic.bytes_by_step)
             tokens = token_cost.of(variant, run.program.topology) if always_sends else None
             advice = variants.flags(config, variant), variants.caveat(config, variant)
-            methods.append(verdict.Method(name, seconds, tokens, *advice))
+            methods.append(verdict.TrainingMethod(name, seconds, tokens, *advice))
         return (
             verdict.text(methods, config.nodes) if any(x.tokens for x in methods) else "no verdict"
         )

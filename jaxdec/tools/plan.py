@@ -43,7 +43,7 @@ from jaxdec.loop.reporting.throughput import model_flops
 from jaxdec.planning.audit import fitted, spans_hosts, targets
 from jaxdec.planning.runtime import advice, audited, layouts, report, spmd
 from jaxdec.planning.runtime.options import load_of
-from jaxdec.planning.runtime.profile import ENGINES, Model, Profile, changed, load
+from jaxdec.planning.runtime.profile import ENGINES, ModelProfile, Profile, changed, load
 from jaxdec.run.build import build, objective_of
 from jaxdec.runtime_model.compute import Compute
 from jaxdec.tools import command, config_file, config_flags
@@ -189,7 +189,7 @@ def _from_target(config: ConfigDict) -> tuple[ConfigDict, Profile]:
         added = " ".join(variants.flags(given, config))
         screen().print(f"note: to fill the target, this plan adds {added}", soft_wrap=True)
     name, objective = objective_of(config)
-    profile = audited.profile_of(target, nodes, Model(name, objective.pure.bytes))
+    profile = audited.profile_of(target, nodes, ModelProfile(name, objective.pure.bytes))
     return config, changed(profile, _changes(config))
 
 

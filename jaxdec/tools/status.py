@@ -21,7 +21,7 @@ from rich.table import Table
 
 from jaxdec import errors, peers
 from jaxdec.peers import disk, invitation, options, overview, tasks
-from jaxdec.peers.records import Lease, MessageError, Record
+from jaxdec.peers.records import MessageError, PeerLease, RunState
 from jaxdec.peers.session import Dialer
 
 COLUMNS = "node peer state loss ex/s share waits sent received route".split()  # noqa: SIM905
@@ -74,7 +74,7 @@ def _show(_: argparse.Namespace, dialer: Dialer, console: Console) -> None:
     console.print(disk.OVER_BUDGET if space.free == 0 else str(space), soft_wrap=True)
 
 
-def headline(run: overview.Run) -> str:
+def headline(run: overview.HubRun) -> str:
     """Describes a run's progress in one line."""
     if (record := run.record) is None:
         return f"run {run.name}: starting"
@@ -94,7 +94,7 @@ def headline(run: overview.Run) -> str:
     return f"run {run.name}: {', '.join(parts)}"
 
 
-def state_of(record: Record | None, lease: Lease) -> str:
+def state_of(record: RunState | None, lease: PeerLease) -> str:
     """Returns a peer's phase. One whose loop has stopped cannot know that it has fallen behind."""
     if not lease.is_current:
         return lease.phase
@@ -107,14 +107,14 @@ def _speed(per_second: float) -> str:
     return f"{per_second:,.{int(per_second < 100)}f}"
 
 
-def _absent(run: overview.Run) -> str:
+def _absent(run: overview.HubRun) -> str:
     """Lists the shares of the machines that have no lease."""
     present = {(x.node, x.name) for x in run.leases}
     gone = {key: work for key, work in run.work.items() if key not in present}
     return ", ".join(f"{name[:64]} {work.weight:.0%}" for (_, name), work in gone.items())
 
 
-def _table(run: overview.Run) -> Table:
+def _table(run: overview.HubRun) -> Table:
     table = Table(box=box.SIMPLE_HEAD, padding=0)  # With more, it would not fit in 80 columns.
     for name in COLUMNS:
         is_text = name in ("peer", "state", "route")

@@ -22,7 +22,7 @@ _VALUE = re.compile(
 _COMMENT = re.compile(rf"(?!{tables.SPREADSHEET_ERROR})#.*")
 
 
-class Array(NamedTuple):
+class FileArray(NamedTuple):
     """The content of a file."""
 
     values: np.ndarray
@@ -30,7 +30,7 @@ class Array(NamedTuple):
     heading: str = ""  # The text above the numbers.
 
 
-def load(path: text.Path, *, square: bool = False) -> Array:
+def load(path: text.Path, *, square: bool = False) -> FileArray:
     """Returns the array in a .npy, .mat or text file. Text is read as a float64 matrix.
 
     Numbers in a text file are separated by semicolons, tabs, spaces or commas. Decimal commas are
@@ -46,9 +46,9 @@ def load(path: text.Path, *, square: bool = False) -> Array:
     """
     path = pathlib.Path(path).expanduser()
     if is_npy(path):
-        return Array(_array(path))
+        return FileArray(_array(path))
     if text.begins(path, (b"MATLAB 5.0", b"MATLAB 7.3")):
-        return Array(_matlab(path))
+        return FileArray(_matlab(path))
     return _numbers(path, square)
 
 
@@ -96,7 +96,7 @@ def _matlab(path: pathlib.Path) -> np.ndarray:
     return np.moveaxis(array, 2, 0) if is_stack else array
 
 
-def _numbers(path: pathlib.Path, square: bool) -> Array:
+def _numbers(path: pathlib.Path, square: bool) -> FileArray:
     above: list[str] = []
     body: list[tuple[int, str]] = []
     for number, whole in enumerate(text.read(path, limits.WHOLE_FILE).splitlines(), 1):
@@ -131,7 +131,7 @@ def _numbers(path: pathlib.Path, square: bool) -> Array:
                 f"{path}, line {number} has {len(cells)} numbers, but the first row has "
                 f"{len(rows[0])}; give all rows the same length"
             )
-    return Array(np.array(rows), labels, " ".join(above))
+    return FileArray(np.array(rows), labels, " ".join(above))
 
 
 def _cells(line: str, separator: str) -> list[str]:

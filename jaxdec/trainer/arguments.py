@@ -140,7 +140,7 @@ def _parse_outer(outer: Any) -> tuple[dict[str, Any], Factory | None]:
     return {"name": name}, factory
 
 
-class _Given(NamedTuple):
+class _TopologyArgument(NamedTuple):
     """The argument `topology` of `fit`."""
 
     fields: dict[str, Any]  # Of `config.topology`.
@@ -150,27 +150,33 @@ class _Given(NamedTuple):
     row_labels: Sequence[Hashable] = ()
 
 
-def _parse_topology(given: Any, *, allow_unstable: bool) -> _Given:
+def _parse_topology(given: Any, *, allow_unstable: bool) -> _TopologyArgument:
     # A function such as `topology.ring` takes a number of nodes, and is refused below.
     is_factory = inspect.isfunction(given) and str(given.__module__).startswith(topology.__name__)
     if callable(given) and not is_factory:
         nodes = changing.as_matrix(first := given(0), 0).shape[0]
         rows = first.row_labels if isinstance(first, Topology) else array_files.row_labels(first)
-        return _Given({"name": factories.FUNCTION}, nodes, given, changing.labels_of(first), rows)
+        return _TopologyArgument(
+            {"name": factories.FUNCTION}, nodes, given, changing.labels_of(first), rows
+        )
     fields = topology_fields(given)
     name = fields.get("name")
     if topology.file_field(str(name)) == "file" and "file" in fields:
         with factories.as_config_error():
-            return _Given(fields, len(topology.read_graph(fields["file"], fields.get("directed"))))
+            return _TopologyArgument(
+                fields, len(topology.read_graph(fields["file"], fields.get("directed")))
+            )
     field = "matrices" if name == "from_matrices" else "graph"
     is_registered = _is_registered("topology", fields, None)
     if is_registered or isinstance(fields.get(field), str | os.PathLike | None):
-        return _Given(fields)
+        return _TopologyArgument(fields)
     graph = _as_topology(fields.pop(field))  # A config cannot hold the object itself.
     if not allow_unstable:
         random_graphs.check_links(graph)
     saved = {"name": factories.CUSTOM, "graph": serialization.to_json(graph)}
-    return _Given(fields | saved, graph.n, labels=graph.labels, row_labels=graph.row_labels)
+    return _TopologyArgument(
+        fields | saved, graph.n, labels=graph.labels, row_labels=graph.row_labels
+    )
 
 
 def topology_fields(given: Any) -> dict[str, Any]:

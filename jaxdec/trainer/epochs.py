@@ -100,9 +100,9 @@ def _steps(epochs: float, examples: float, batch_size: int, restore: str | None)
     start, used = (0, 0) if restore is None else _progress(restore)
     needed = start + batches(epochs * examples - used)
     if examples and needed != steps:
-        made = (used + max(steps - start, 0) * batch_size) / examples
+        passes = (used + max(steps - start, 0) * batch_size) / examples
         warn(
-            f"epochs={epochs:g} ends after {made:.3g} passes over the data, because "
+            f"epochs={epochs:g} ends after {passes:.3g} passes over the data, because "
             f"restore={restore} took steps with another batch_size than {batch_size}; pass "
             f"{f'steps={needed}' if needed > start else 'steps'} instead of epochs"
         )
@@ -114,7 +114,7 @@ def _progress(restore: str) -> tuple[int, int]:
     try:
         folder, step = workdir.split_path(storage.path(restore))
         saved = stored.latest(folder, step=step)
-        position = saved.log().get("data") or {}  # See `data_order.Position`.
+        position = saved.log().get("data") or {}  # See `data_order.DataPosition`.
         size = position.get("batch_size") or workdir.read_config(folder, restore)["batch_size"]
     except (ConfigError, CheckpointError):  # A run reports this later, if it needs its source.
         return 0, 0

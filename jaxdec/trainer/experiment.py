@@ -54,14 +54,14 @@ class Experiment:
         self,
         processes: Processes = JAX_PROCESSES,
         folder: storage.Path | None = None,
-        like: Run | None = None,
+        template_run: Run | None = None,
         memo: Memo | None = None,
     ) -> Run:
         """Builds the run, and checks that all processes have built the same one.
 
         The run takes what its workdir `folder` has settled, such as a pretrained model's revision.
-        An elastic run takes its size from the job. `like` is a run with the same code, whose traced
-        functions can serve another seed. `memo` is what the runs of a study share.
+        An elastic run takes its size from the job. `template_run` is a run with the same code,
+        whose traced functions can serve another seed. `memo` is what the runs of a study share.
 
         Raises:
           ConfigError: The experiment is invalid on some process, or differs between processes.
@@ -89,7 +89,7 @@ class Experiment:
                 graphs=graphs,
                 labels=labels,
                 processes=processes,
-                like=like,
+                template_run=template_run,
                 memo=memo if processes.count == 1 else None,
                 **options,
             )

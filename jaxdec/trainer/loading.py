@@ -83,7 +83,7 @@ def load(workdir: storage.PathLike, model: Any = None, *, trust_code: bool = Fal
         # No node will train or send.
         config.update(lift="simulate", wire_compression=False, allow_unstable=True)
         config.mesh.data = 1  # A worker may have had more devices than this machine has.
-        run = frozen.restored(build(config, lazy=True), folder)
+        run = frozen.with_saved_frozen(build(config, lazy=True), folder)
         pure = run.program.model
     arrays = stored_models(folder, saved, pure)
     params, statistics = jax.tree.map(mean_of, arrays)
@@ -133,9 +133,9 @@ def _split_as_saved(
         return jax.ShapeDtypeStruct(x.shape[1:], dtypes.get(name, x.dtype))
 
     def create() -> Any:
-        made = builders.call(model, config.seed) if builders.is_builder(model) else model
-        if (module := flax_linen.module_of(made)) is None:
-            return made
+        built = builders.call(model, config.seed) if builders.is_builder(model) else model
+        if (module := flax_linen.module_of(built)) is None:
+            return built
         # Only the checkpoint knows the variables of a Linen module.
         shapes = array_names.map_named(one_node, params)
         return module, {"params": jax.tree.map(jnp.zeros_like, shapes)}

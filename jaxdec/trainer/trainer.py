@@ -250,7 +250,7 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
     """
     folder = storage.path(folder)
     check_same_checkpoint("--workdir", str(folder))
-    run = frozen.restored(Experiment(config).build(folder=folder), folder)
+    run = frozen.with_saved_frozen(Experiment(config).build(folder=folder), folder)
     config = run.config  # It has the model's revision, and numbers in place of "auto".
     theirs = workdir.num_nodes_of(folder, config, field="--workdir")
     if theirs != config.nodes and not config.elastic:

@@ -84,7 +84,7 @@ def _raw(x: Any) -> Any:
     return jax.random.key_data(x) if is_key(x) else x
 
 
-class Writer(Checkpoints):
+class FirstHostCheckpoints(Checkpoints):
     """The `Checkpoints` of process 0, which asks each `Sender` for one array at a time."""
 
     is_alone = True
@@ -125,7 +125,7 @@ class Sender(InMemory):
         return self._latest
 
     def save(self, step: int, state: TrainState, window: Window, dtypes: Any = None) -> None:
-        """Sends the arrays that `Writer` asks for, until it confirms the save with its hostname."""
+        """Sends the arrays that process 0 asks for, until it confirms the save with its name."""
         arrays = [_raw(x) for x in jax.tree.leaves(as_stored(state, is_shared=self._is_shared))]
         while isinstance(request := transfer.receive(0), int):
             transfer.gather(arrays[request])

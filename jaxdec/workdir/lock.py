@@ -36,7 +36,7 @@ def _close_files() -> None:
 os.register_at_fork(after_in_child=_close_files)  # A data loader's workers would keep the locks.
 
 
-class _Process(NamedTuple):
+class _Holder(NamedTuple):
     """The holder of a lease."""
 
     name: str
@@ -45,7 +45,7 @@ class _Process(NamedTuple):
     pid: str = ""
 
     @classmethod
-    def own(cls) -> "_Process":
+    def own(cls) -> "_Holder":
         boot = namespace = ""
         if platform.system() == "Linux":
             boot = pathlib.Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -95,7 +95,7 @@ def _seconds_unchanged(folder: storage.Path, version: bytes) -> float:
 
 def _acquire(folder: storage.Path, held: contextlib.ExitStack) -> Iterator[bool]:
     """Adds the folder's lock to `held`. Yields True whenever the caller has to wait."""
-    process, action = _Process.own(), f"locking {folder}"
+    process, action = _Holder.own(), f"locking {folder}"
     with as_checkpoint_error(action):
         file = None if storage.is_remote(folder) else held.enter_context(_opened(folder))
         own = lease.Lease(folder, "\t".join(process))
@@ -103,7 +103,7 @@ def _acquire(folder: storage.Path, held: contextlib.ExitStack) -> Iterator[bool]
     while True:
         has_flock = None if file is None else _flock(file)
         text, version = retried(action, own.read)
-        holder, age = _Process(*text.split("\t")[:4]), _seconds_unchanged(folder, version)
+        holder, age = _Holder(*text.split("\t")[:4]), _seconds_unchanged(folder, version)
         is_free = not text or age >= lease.EXPIRY_SECONDS or _has_died(holder, process, has_flock)
         if is_free and has_flock is not False:
             if retried(action, functools.partial(own.take, version)):
@@ -138,7 +138,7 @@ def _flock(file: io.FileIO) -> bool | None:
     return True
 
 
-def _has_died(holder: _Process, own: _Process, has_flock: bool | None) -> bool:
+def _has_died(holder: _Holder, own: _Holder, has_flock: bool | None) -> bool:
     """Returns whether the holder of a lease is known to be gone, which only its host can tell."""
     if holder.host != own.host:
         return False

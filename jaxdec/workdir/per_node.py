@@ -33,7 +33,7 @@ class Manifest(NamedTuple):
     generation: int = 0  # Larger than that of every earlier start whose files this start could see.
 
 
-class Part(NamedTuple):
+class NodePart(NamedTuple):
     """One node's part of a checkpoint."""
 
     step: int
@@ -57,22 +57,22 @@ def write_manifest(folder: storage.Path, step: int, manifest: Manifest) -> None:
     storage.write_atomically(folder / f"{step}.json", json.dumps(manifest._asdict()).encode())
 
 
-def list_parts(workdir: storage.Path) -> list[Part]:
+def list_parts(workdir: storage.Path) -> list[NodePart]:
     """Lists the single-node checkpoints, finished or not, that this process sees in a workdir."""
     parts = []
     for folder in map(storage.strict, folders(workdir)):
         finished = ocp.utils.checkpoint_steps(folder / "checkpoints")
         for path in folder.glob("[0-9]*.json"):
             step, manifest = int(path.stem), Manifest(**json.loads(path.read_text()))
-            parts.append(Part(step, int(folder.name), step in finished, manifest))
+            parts.append(NodePart(step, int(folder.name), step in finished, manifest))
     return parts
 
 
-def complete(parts: Iterable[Part]) -> dict[int, list[Part]]:
+def complete(parts: Iterable[NodePart]) -> dict[int, list[NodePart]]:
     """Finds the steps at which every surviving node finished saving its own checkpoint.
 
     Each entry of `parts` describes one node's checkpoint at one step. The result maps each fully
-    saved step to a list with one `Part` per node. A node that died before the save has no
+    saved step to a list with one `NodePart` per node. A node that died before the save has no
     checkpoint, so the entry of the first surviving node is used in its place.
     """
     finished = {(x.step, x.manifest.segment, x.node): x for x in parts if x.is_finished}
@@ -85,7 +85,7 @@ def complete(parts: Iterable[Part]) -> dict[int, list[Part]]:
     return steps
 
 
-def usable(parts: Sequence[Part], *, elastic: bool) -> dict[int, list[Part]]:
+def usable(parts: Sequence[NodePart], *, elastic: bool) -> dict[int, list[NodePart]]:
     """Returns the checkpoints that a run can continue from, in the format of `complete`.
 
     If `elastic` is true, a checkpoint need not include the nodes that have left no files at all
@@ -94,7 +94,7 @@ def usable(parts: Sequence[Part], *, elastic: bool) -> dict[int, list[Part]]:
     A disk that returns after the run has gone on without it may hold a later step of the earlier
     start. Such checkpoints are left out.
     """
-    steps: dict[int, list[Part]] = {}
+    steps: dict[int, list[NodePart]] = {}
     for generation in sorted({x.manifest.generation for x in parts}):
         own = [x for x in parts if x.manifest.generation == generation]
         if found := (_without_lost_disks(own) if elastic else {}) | complete(own):
@@ -102,7 +102,7 @@ def usable(parts: Sequence[Part], *, elastic: bool) -> dict[int, list[Part]]:
     return steps
 
 
-def _without_lost_disks(parts: Sequence[Part]) -> dict[int, list[Part]]:
+def _without_lost_disks(parts: Sequence[NodePart]) -> dict[int, list[NodePart]]:
     """Like `complete`, but ignores each node that has no part from the same start of the job."""
     visible = {(x.manifest.segment, x.node) for x in parts}
     finished = {(x.step, x.manifest.segment, x.node): x for x in parts if x.is_finished}
@@ -123,7 +123,7 @@ def is_elastic(workdir: storage.Path) -> bool:
     return False
 
 
-def warn_if_partial(workdir: storage.Path, parts: Sequence[Part]) -> None:
+def warn_if_partial(workdir: storage.Path, parts: Sequence[NodePart]) -> None:
     """Warns if `parts`, the parts of one checkpoint, lack nodes whose disks are lost."""
     step, _, _, manifest = parts[0]
     if len(parts) < manifest.nodes:
@@ -135,7 +135,7 @@ def warn_if_partial(workdir: storage.Path, parts: Sequence[Part]) -> None:
         )
 
 
-def check_reachable(workdir: storage.Path, parts: Sequence[Part], latest: int) -> None:
+def check_reachable(workdir: storage.Path, parts: Sequence[NodePart], latest: int) -> None:
     """Raises `CheckpointError` if this host cannot see all files of a checkpoint.
 
     Only checkpoints after step `latest` are checked.

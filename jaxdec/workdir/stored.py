@@ -202,7 +202,7 @@ class StoredState:
         - "dtypes": the dtypes in which the model uses its parameters.
         - "bytes_sent": the bytes that a node has sent so far.
         - "paths": the result of `model_files.ambiguous_paths`.
-        - "data": a `data_order.Position`.
+        - "data": a `data_order.DataPosition`.
         - "milestone": whether the checkpoint is never deleted.
         - "nodes": the number of nodes, if their common state is saved once.
         - "pushes": `Program.pushes`.

@@ -39,7 +39,7 @@ class Unread:
         return self.array.dtype
 
 
-class _InTurn(ocp.type_handlers.NumpyHandler):
+class _SequentialHandler(ocp.type_handlers.NumpyHandler):
     """A subclass is needed, because Orbax's limit on the bytes in flight ignores NumPy arrays."""
 
     def __init__(self) -> None:
@@ -57,7 +57,7 @@ class _InTurn(ocp.type_handlers.NumpyHandler):
 def handler(**options: Any) -> ocp.PyTreeCheckpointHandler:
     """Returns the handler for `arguments`."""
     registry = ocp.type_handlers.create_type_handler_registry(
-        (Unread, _InTurn()), (jax.Array, ocp.type_handlers.get_type_handler(jax.Array))
+        (Unread, _SequentialHandler()), (jax.Array, ocp.type_handlers.get_type_handler(jax.Array))
     )
     return ocp.PyTreeCheckpointHandler(type_handler_registry=registry, **options)
 

@@ -27,7 +27,7 @@ def arrange(devices: Sequence[jax.Device], shape: Sequence[int]) -> np.ndarray:
       An array of devices with the given shape.
     """
     used = _select(devices, shape)
-    ordered = [_order_slice(each, shape[1:]) for each in _grouped(used, _slice_index)]
+    ordered = [_order_slice(each, shape[1:]) for each in _group_devices(used, _slice_index)]
     return np.concatenate(ordered).reshape(shape)
 
 
@@ -40,8 +40,8 @@ def _select(devices: Sequence[jax.Device], shape: Sequence[int]) -> list[jax.Dev
     needed, blocks = math.prod(shape), [*_block_sizes(shape[1:]), 1]
     for per_slice, per_host in itertools.product((blocks[0], 1), blocks):
         used: list[jax.Device] = []
-        for each in _grouped(devices, _slice_index):
-            hosts = _grouped(each, _process_index) if per_host > 1 else [each]
+        for each in _group_devices(devices, _slice_index):
+            hosts = _group_devices(each, _process_index) if per_host > 1 else [each]
             used += _trimmed([d for host in hosts for d in _trimmed(host, per_host)], per_slice)
         if len(used) >= needed:
             break
@@ -66,7 +66,7 @@ def _order_slice(devices: list[jax.Device], inner: Sequence[int]) -> np.ndarray:
     """
     groups, remainder = divmod(len(devices), math.prod(inner))
     ordered = _along_links(devices, (len(devices),) if remainder else (groups, *inner))
-    by_host = np.concatenate(_grouped(list(ordered), _process_index))
+    by_host = np.concatenate(_group_devices(list(ordered), _process_index))
     for size in _block_sizes(inner):
         if len(devices) % size == 0 and _stays_on_hosts(by_host, size):
             return ordered if _stays_on_hosts(ordered, size) else by_host
@@ -103,7 +103,7 @@ def _slice_index(device: jax.Device) -> int:
     return getattr(device, "slice_index", 0)
 
 
-def _grouped(
+def _group_devices(
     devices: Sequence[jax.Device], key: Callable[[jax.Device], int]
 ) -> list[list[jax.Device]]:
     """Groups devices by a key, in the order of first appearance."""

@@ -13,13 +13,13 @@ from jaxdec._arrays import shape_and_dtype
 from jaxdec.errors import warn
 from jaxdec.xla import donation, footprint, in_place, internals
 from jaxdec.xla.compiler import Options
-from jaxdec.xla.watched_step import Programs
+from jaxdec.xla.watched_step import StepRepresentatives
 
 # With JAX 0.10, a deleted argument of a call on several devices can end the process.
 REPORTS_DELETED = jax.__version_info__ >= (0, 12, 1)
 
 
-class Lifted:
+class PhasedJit:
     """A jitted function that takes the training step number as an optional static keyword, `phase`.
 
     A new step number need not cause a recompilation. Steps share one executable if the function
@@ -36,8 +36,8 @@ class Lifted:
       watches_phase: Whether to look for steps that read the same from their numbers.
 
     Examples:
-      `simulate` returns a `Lifted`. `gossip(x, phase)` returns the change that averaging with the
-      neighbours makes to `x`, so the example adds that change to `x`.
+      `simulate` returns a `PhasedJit`. `gossip(x, phase)` returns the change that averaging with
+      the neighbours makes to `x`, so the example adds that change to `x`.
 
       >>> import jax.numpy as jnp, jaxdec
       >>> gossip = jaxdec.Gossip(jaxdec.topology.one_peer_exponential(4))
@@ -59,12 +59,18 @@ class Lifted:
     ):
         self._donates = {donate_argnums} if isinstance(donate_argnums, int) else {*donate_argnums}
         self.watches_phase = "shared_executables" not in disable_passes
-        self._shared: dict[Any, Programs] = {}  # By the structure and types of the arguments.
+        self._shared: dict[
+            Any, StepRepresentatives
+        ] = {}  # By the structure and types of the arguments.
         self._verified: set[int] = set()
         # JAX caches by function, so a copy gets executables of its own.
         self._traced = functools.update_wrapper(functools.partial(lifted), lifted)
         jitted = functools.partial(
-            donation.Jit, self._traced, donate_argnums, ["phase"], out_shardings=out_shardings
+            donation.CheckedJit,
+            self._traced,
+            donate_argnums,
+            ["phase"],
+            out_shardings=out_shardings,
         )
         self._jit = jitted(compiler_options=compiler_options)
         self._inner = jitted()  # A nested `jax.jit` does not accept compiler options.
@@ -75,7 +81,9 @@ class Lifted:
             copies = self._copy_aliased(args)
             if isinstance(kwargs.get("phase"), int | np.integer):
                 phase = int(kwargs.pop("phase"))
-                kwargs["phase"] = self._first(phase, args, kwargs) if self.watches_phase else phase
+                kwargs["phase"] = (
+                    self._representative_step(phase, args, kwargs) if self.watches_phase else phase
+                )
             run = self._inner if internals.is_tracing() else self._executable(copies, kwargs)
             return in_place.write_back(args, run(*copies, **kwargs))
 
@@ -101,7 +109,9 @@ class Lifted:
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__dict__["_jit"], name)
 
-    def _first(self, phase: int, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
+    def _representative_step(
+        self, phase: int, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> int:
         """Returns a step whose executable can run step `phase`, or else `phase` itself."""
 
         def trace(number: Any) -> None:
@@ -110,7 +120,7 @@ class Lifted:
 
         leaves, structure = jax.tree.flatten((args, kwargs))
         types = structure, *map(shape_and_dtype, leaves)
-        first = self._shared.setdefault(types, Programs(phase)).first(phase, trace)
+        first = self._shared.setdefault(types, StepRepresentatives(phase)).first(phase, trace)
         if first != phase and first not in self._verified:
             # The function may also read what no watch sees, such as a global counter.
             self._verified.add(first)

@@ -18,7 +18,7 @@ from jaxdec.xla import hlo, internals
 _ALIASED_RESULT = re.compile(r"\{(\d+)\}: \(\d+, \{")  # An entry of `input_output_alias`.
 
 
-class Jit:
+class CheckedJit:
     """Like `jax.jit`, but on GPUs it inspects each program before its first call.
 
     The call reuses that compilation. Only a faulty program is compiled again, with less donation.
@@ -51,13 +51,13 @@ class Jit:
         shardings = (getattr(x, "sharding", None) for x in leaves)
         key = structure, *map(kwargs.get, self._static), *map(shape_and_dtype, leaves), *shardings
         if (program := self._programs.get(key)) is None:
-            program = self._programs[key] = self._sound(args, kwargs)
+            program = self._programs[key] = self._safe_function(args, kwargs)
         return program(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__dict__["_jit"], name)
 
-    def _sound(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[..., Any]:
+    def _safe_function(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[..., Any]:
         """Returns a function that computes the right results for arguments like these."""
         if not (merged := merged_results(self._jit.lower(*args, **kwargs).compile())):
             return self._jit
@@ -84,7 +84,7 @@ def merged_results(compiled: jax.stages.Compiled) -> list[jax.ShapeDtypeStruct]:
     text, results = compiled.as_text() or "", jax.tree.leaves(compiled.out_info)
     header, entry = text.partition("\n")[0], text.rpartition("\nENTRY ")[2]
     try:
-        module = hlo.Module(f"{header}\nENTRY {entry}")
+        module = hlo.HloModule(f"{header}\nENTRY {entry}")
     except ValueError:
         consequence = "a step that returns equal arrays is not protected from their corruption"
         errors.warn(errors.unsupported("jax", "the known HLO", consequence), RuntimeWarning)

@@ -15,7 +15,7 @@ import numpy as np
 from jax.extend import core
 
 from jaxdec.xla import internals, overlap, passes, streams
-from jaxdec.xla.jaxpr_edit import Evaluation, evaluate
+from jaxdec.xla.jaxpr_edit import OrderedInterpreter, evaluate
 from jaxdec.xla.jaxprs import (
     ancestors,
     axis_names,
@@ -57,7 +57,7 @@ def send_early(
         if not passes.understands("overlap", closed.jaxpr):
             return evaluate(closed, shapes, *args)
         jaxpr, _ = internals.dce_jaxpr(closed.jaxpr, instantiate=True)
-        evaluation = Evaluation(jaxpr, closed.consts, jax.tree.leaves(args))
+        evaluation = OrderedInterpreter(jaxpr, closed.consts, jax.tree.leaves(args))
         products = [each for each in jaxpr.eqns if work_of(each)]
         sends = [each for each in jaxpr.eqns if _permutes(each, axis_name)]
         sends = _without(sends, [*products, *descendants(sends, jaxpr.eqns)])
@@ -72,7 +72,7 @@ def send_early(
     return reordered
 
 
-def _encode_first(evaluation: Evaluation, sends: Equations, products: Equations) -> None:
+def _encode_first(evaluation: OrderedInterpreter, sends: Equations, products: Equations) -> None:
     """Evaluates the messages of `sends`, and makes the first matrix products wait for them."""
     equations = evaluation.remaining()
     first = _without(products, descendants([*sends, *products], equations))
@@ -81,7 +81,7 @@ def _encode_first(evaluation: Evaluation, sends: Equations, products: Equations)
     evaluation.barrier([*free_inputs(sends), *operands])
 
 
-def _launch_twice(evaluation: Evaluation, sends: Equations, groups: bool) -> None:
+def _launch_twice(evaluation: OrderedInterpreter, sends: Equations, groups: bool) -> None:
     """Evaluates `sends` in two launches, unless all become ready together."""
     equations = evaluation.remaining()
     others = _without(equations, [*sends, *descendants(sends, equations)])
@@ -103,7 +103,9 @@ def _launch_twice(evaluation: Evaluation, sends: Equations, groups: bool) -> Non
     _launch(evaluation, _without(sends, first), outputs_of(first), groups)
 
 
-def _launch(evaluation: Evaluation, sends: Equations, held: Sequence[Any], groups: bool) -> None:
+def _launch(
+    evaluation: OrderedInterpreter, sends: Equations, held: Sequence[Any], groups: bool
+) -> None:
     """Evaluates `sends` after one barrier on their messages and on the variables `held`."""
     evaluation.barrier([*free_inputs(sends), *held])
     if groups and all(each.primitive.name == "ppermute" for each in sends):

@@ -81,7 +81,7 @@ def product_dtypes(jaxpr: core.Jaxpr) -> frozenset[str]:
     return frozenset(v.aval.dtype.name for each in products for v in inputs_of(each))
 
 
-def of_gradient(forward: core.Jaxpr, is_trained: Sequence[bool]) -> Flops:
+def gradient_flops(forward: core.Jaxpr, is_trained: Sequence[bool]) -> Flops:
     """Returns the FLOPs of the products and convolutions in a forward and a backward pass.
 
     The backward pass repeats each product once for every operand that depends on a trained input.
@@ -97,7 +97,7 @@ def of_gradient(forward: core.Jaxpr, is_trained: Sequence[bool]) -> Flops:
 
     >>> import jax
     >>> traced = jax.make_jaxpr(jnp.dot)(jnp.ones((5, 3)), jnp.ones((3, 2)))
-    >>> of_gradient(traced.jaxpr, [False, True])
+    >>> gradient_flops(traced.jaxpr, [False, True])
     Counter({'float32': 120})
     """
     return _count(forward, is_trained)[0]

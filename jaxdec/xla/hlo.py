@@ -37,7 +37,7 @@ _LIBRARY_DOT = re.compile(r'custom_call_target="__cublas\$[^"]*')
 _LIBRARY_CONVOLUTION = re.compile(r'custom_call_target="__cudnn\$conv(\w+)"')
 
 
-class Array(NamedTuple):
+class ArrayType(NamedTuple):
     """An array's element type and shape."""
 
     dtype: str
@@ -73,7 +73,7 @@ class Instruction:
 
     name: str
     opcode: str
-    result: tuple[Array, ...]
+    result: tuple[ArrayType, ...]
     operands: tuple[str, ...]
     attributes: str
     is_attention: bool = False
@@ -105,11 +105,11 @@ def _reporting_truncation() -> Iterator[None]:
 
 
 def loop_of_at_most(trips: int) -> AbstractContextManager[None]:
-    """Records the maximum iterations of a loop with a traced length, for `Module.trips`."""
+    """Records the maximum iterations of a loop with a traced length, for `HloModule.trips`."""
     return jax.named_scope(f"at_most_{trips}_trips")
 
 
-class Module:
+class HloModule:
     """A parsed HLO module whose instructions are in execution order.
 
     Args:
@@ -220,7 +220,7 @@ class Module:
         return collective.is_gossip or any(map(self.is_gossip, inner))
 
     @_reporting_truncation()
-    def read(self, computation: str, instruction: Instruction) -> tuple[Array, ...]:
+    def read(self, computation: str, instruction: Instruction) -> tuple[ArrayType, ...]:
         """Returns the types of an instruction's operand arrays."""
         lines = self.computations[computation]
         return tuple(array for name in instruction.operands for array in lines[name].result)
@@ -345,9 +345,9 @@ class Module:
 def _instruction(line: str) -> Instruction:
     """Parses a line of the form `[ROOT] %name = type opcode(operands), attributes`."""
     left, _, right = _NOISE.sub("", line).partition(" = ")
-    end = _closing(right, 0) + 1 if right.startswith("(") else right.index(" ")
+    end = _closing_parenthesis(right, 0) + 1 if right.startswith("(") else right.index(" ")
     opening = right.index("(", end)
-    closing = _closing(right, opening)
+    closing = _closing_parenthesis(right, opening)
     opcode, operands = right[end:opening].strip(), right[opening + 1 : closing]
     is_text = opcode in ("parameter", "constant")
     bound = re.search(r'at_most_(\d+)_trips/while"', line) if opcode == "while" else None
@@ -363,7 +363,7 @@ def _instruction(line: str) -> Instruction:
     )
 
 
-def _closing(text: str, opening: int) -> int:
+def _closing_parenthesis(text: str, opening: int) -> int:
     """Returns the index of the parenthesis that closes the one at `opening`."""
     depth = 0
     for index in range(opening, len(text)):
@@ -375,11 +375,11 @@ def _closing(text: str, opening: int) -> int:
     )
 
 
-def _arrays(text: str) -> tuple[Array, ...]:
-    return tuple(Array(dtype, integers(dims)) for dtype, dims in _ARRAY.findall(text))
+def _arrays(text: str) -> tuple[ArrayType, ...]:
+    return tuple(ArrayType(dtype, integers(dims)) for dtype, dims in _ARRAY.findall(text))
 
 
-def _bytes(arrays: Iterable[Array]) -> int:
+def _bytes(arrays: Iterable[ArrayType]) -> int:
     return sum(array.bytes for array in arrays)
 
 
@@ -388,11 +388,13 @@ def _after(text: str, key: str) -> str:
     return text.partition(key)[2].partition("]")[0]
 
 
-def _dot_flops(result: Array, lhs: Array, contracted: tuple[int, ...]) -> float:
+def _dot_flops(result: ArrayType, lhs: ArrayType, contracted: tuple[int, ...]) -> float:
     return 2.0 * result.size * math.prod(lhs.dims[axis] for axis in contracted)
 
 
-def _convolution_flops(convolution: Instruction, lhs: Array, rhs: Array, out: Array) -> float:
+def _convolution_flops(
+    convolution: Instruction, lhs: ArrayType, rhs: ArrayType, out: ArrayType
+) -> float:
     """Returns a convolution's FLOPs, excluding products with padding and dilation zeros."""
     labels = re.split("_|->", convolution.attribute("dim_labels"))
     window = dict(part.split("=") for part in convolution.attribute("window").strip("{}").split())
@@ -457,7 +459,7 @@ def groups_of(instruction: Instruction, devices: int) -> list[list[int]]:
 
     These are (source, target) pairs for a collective-permute, and replica groups otherwise.
 
-    >>> [line] = Module('''HloModule m, is_scheduled=true
+    >>> [line] = HloModule('''HloModule m, is_scheduled=true
     ... ENTRY %main (x: f32[2]) -> f32[2] {
     ...   ROOT %r = f32[2]{0} all-reduce(%x), replica_groups=[2,2]<=[2,2]T(1,0)
     ... }''').computations["main"].values()

@@ -15,14 +15,14 @@ from jax.api_util import flatten_axes
 from jaxdec._typing import PyTree
 
 
-class Updated(NamedTuple):
+class OutputWithUpdates(NamedTuple):
     """The output of a function that updates its arguments."""
 
     result: Any
     changed: PyTree  # Like the arguments, with None for the arrays that stay as they are.
 
 
-def reporting(
+def with_reported_changes(
     f: Callable[..., Any], in_axes: Any, donate_argnums: int | Sequence[int]
 ) -> Callable[..., tuple[Any, PyTree]]:
     """Returns a function that calls `f`, and returns its result and the changes to its arguments.
@@ -64,14 +64,14 @@ def reporting(
     return reported
 
 
-def joined(result: Any, changed: PyTree) -> Any:
-    """Returns `Updated(result, changed)`, or only `result` if no argument has changed."""
-    return Updated(result, changed) if jax.tree.leaves(changed) else result
+def join_changes(result: Any, changed: PyTree) -> Any:
+    """Returns `OutputWithUpdates(result, changed)`, or only `result` if no argument has changed."""
+    return OutputWithUpdates(result, changed) if jax.tree.leaves(changed) else result
 
 
 def write_back(args: tuple[Any, ...], output: Any) -> Any:
     """Applies the changes in the `output` of a call to its `args`, and returns the result."""
-    if not isinstance(output, Updated):
+    if not isinstance(output, OutputWithUpdates):
         return output
     nnx = sys.modules["flax.nnx"]
 

@@ -69,7 +69,7 @@ def evaluate(closed: core.ClosedJaxpr, shapes: Any, *args: Any) -> Any:
     return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
 
-class Evaluation:
+class OrderedInterpreter:
     """Evaluates the equations of a jaxpr in an order of the caller's, with barriers between them.
 
     Attributes:

@@ -15,7 +15,7 @@ UNCUT = 2**29
 UNIT = 1024
 
 
-class Halves(NamedTuple):
+class SplitFunction(NamedTuple):
     """A per-node function, split into a stage without communication and a stage with it.
 
     Attributes:
@@ -34,7 +34,9 @@ class Halves(NamedTuple):
     together: core.ClosedJaxpr
 
 
-def split(closed: core.ClosedJaxpr, differs: Sequence[bool], *, late: bool = False) -> Halves:
+def split(
+    closed: core.ClosedJaxpr, differs: Sequence[bool], *, late: bool = False
+) -> SplitFunction:
     """Splits a per-node function into two stages, so that only the second communicates.
 
     Each node runs the first (local) stage by itself. All nodes then run the second (joint) stage
@@ -78,14 +80,14 @@ def split(closed: core.ClosedJaxpr, differs: Sequence[bool], *, late: bool = Fal
     second, _ = _sub_jaxpr(
         closed, set(map(id, rest)), jaxpr.invars, jaxpr.outvars, values, keep=True
     )
-    return Halves(first, len(indices), takes, second)
+    return SplitFunction(first, len(indices), takes, second)
 
 
 def _sub_jaxpr(
     whole: core.ClosedJaxpr,
     chosen: set[int],
     given: Sequence[Any],
-    made: Sequence[Any],
+    outputs: Sequence[Any],
     before: Sequence[Any],
     *,
     keep: bool = False,
@@ -96,7 +98,7 @@ def _sub_jaxpr(
       whole: The original jaxpr.
       chosen: The Python `id` of each equation to include.
       given: Input variables that are dropped if unused.
-      made: The output variables.
+      outputs: The output variables.
       before: Input variables that precede `given` and are never dropped.
       keep: Whether to keep even the unused variables in `given`.
 
@@ -107,7 +109,7 @@ def _sub_jaxpr(
         whole.jaxpr,
         eqns=[each for each in whole.jaxpr.eqns if id(each) in chosen],
         invars=[*before, *given],
-        outvars=list(made),
+        outvars=list(outputs),
     )
     kept = [True] * len(before) + [keep] * len(given)
     jaxpr, takes = internals.dce_jaxpr(jaxpr, instantiate=kept)

@@ -53,8 +53,8 @@ def outputs_of(equations: Iterable[core.JaxprEqn]) -> list[Any]:
 
 def free_inputs(equations: Sequence[core.JaxprEqn]) -> list[Any]:
     """Returns the variables that the equations read but do not compute, in order of first use."""
-    made = set(outputs_of(equations))
-    return list({v: 0 for each in equations for v in inputs_of(each) if v not in made})
+    produced = set(outputs_of(equations))
+    return list({v: 0 for each in equations for v in inputs_of(each) if v not in produced})
 
 
 def inner_of(equation: core.JaxprEqn) -> list[core.JaxprEqn]:
@@ -118,11 +118,11 @@ def descendants(
     equations: Sequence[core.JaxprEqn], after: Sequence[core.JaxprEqn]
 ) -> list[core.JaxprEqn]:
     """Returns the equations in `after` that depend on `equations`, directly or indirectly."""
-    made = set(outputs_of(equations))
+    produced = set(outputs_of(equations))
     found = []
     for each in after:
-        if not made.isdisjoint(inputs_of(each)):
-            made.update(each.outvars)
+        if not produced.isdisjoint(inputs_of(each)):
+            produced.update(each.outvars)
             found.append(each)
     return found
 

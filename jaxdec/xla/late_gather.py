@@ -56,7 +56,7 @@ def gather_first(
     return jaxpr.replace(invars=inputs, eqns=[*gathers, *jaxpr.eqns])
 
 
-class _Rewritten(NamedTuple):
+class _RewrittenJaxpr(NamedTuple):
     jaxpr: core.Jaxpr
     returns_weight: list[bool]  # One flag for each output.
     has_layers: bool
@@ -77,7 +77,7 @@ class _Rewriter:
     max_block_bytes: float
     in_checkpoint: bool = False
 
-    def rewrite(self, jaxpr: core.Jaxpr, sharded: Collection[Any]) -> _Rewritten:
+    def rewrite(self, jaxpr: core.Jaxpr, sharded: Collection[Any]) -> _RewrittenJaxpr:
         """Rewrites a jaxpr whose inputs in `sharded` are weights."""
         weights, equations, layers = set(filter(_shape, sharded)), list[core.JaxprEqn](), {}
         for each in jaxpr.eqns:
@@ -101,7 +101,7 @@ class _Rewriter:
             equations = _with_barriers(equations, layers)
         returns_weight = [is_in(v, weights) for v in jaxpr.outvars]
         is_high = jaxpr.is_high or any(map(internals.is_hijax, walk(equations)))  # A checkpoint.
-        return _Rewritten(
+        return _RewrittenJaxpr(
             jaxpr.replace(eqns=equations, is_high=is_high), returns_weight, bool(layers)
         )
 

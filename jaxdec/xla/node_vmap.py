@@ -22,7 +22,7 @@ Dims = Sequence[int | None]
 
 
 @dataclasses.dataclass(frozen=True)
-class _Name:
+class _AxisName:
     mesh: Mesh
 
 
@@ -36,7 +36,7 @@ def vmap(f: Callable[..., Any], in_axes: Any, mesh: Mesh) -> Callable[..., Any]:
         consequence = "convolutions, FFTs and device_put may move arrays between nodes"
         errors.warn(errors.unsupported("jax", "the known vmap rules", consequence), RuntimeWarning)
     spmd_name = None if "node" in mesh.explicit_axes else "node"
-    return jax.vmap(f, in_axes, axis_name=_Name(mesh), spmd_axis_name=spmd_name)
+    return jax.vmap(f, in_axes, axis_name=_AxisName(mesh), spmd_axis_name=spmd_name)
 
 
 @functools.cache
@@ -44,7 +44,7 @@ def _extend(primitive: core.Primitive, ours: Callable[..., Any]) -> None:
     theirs = batching.fancy_primitive_batchers[primitive]
 
     def rule(axis: Any, operands: Sequence[jax.Array], dims: Dims, **params: Any) -> Any:
-        is_stacked = isinstance(axis.name, _Name) and any(dim is not None for dim in dims)
+        is_stacked = isinstance(axis.name, _AxisName) and any(dim is not None for dim in dims)
         if is_stacked and "node" not in jax.sharding.get_abstract_mesh().manual_axes:
             return ours(primitive, axis, operands, dims, **params)
         return theirs(axis, operands, dims, **params)

@@ -18,7 +18,7 @@ import numpy as np
 from jax.extend import core
 
 from jaxdec.xla import internals, passes, streams
-from jaxdec.xla.jaxpr_edit import Evaluation
+from jaxdec.xla.jaxpr_edit import OrderedInterpreter
 from jaxdec.xla.jaxprs import (
     COLLECTIVES,
     SUMS,
@@ -143,10 +143,10 @@ def _evaluate(
     resharding = [each for each in parts.after if each.primitive.name == "sharding_constraint"]
     kept = [each for each in parts.after if each.primitive.name == "jaxdec_keep_sharding"]
     resharding += ancestors(resharding, kept)
-    shares = _needed(outputs_of(itertools.chain(*parts.stages[-1:])), resharding)
+    shares = _used_inputs(outputs_of(itertools.chain(*parts.stages[-1:])), resharding)
     if not any(parts.work) or (len(parts.stages) < 2 and not shares):
         return core.jaxpr_as_fun(closed)(*arguments)
-    evaluation = Evaluation(jaxpr, closed.consts, arguments)
+    evaluation = OrderedInterpreter(jaxpr, closed.consts, arguments)
     values, run = evaluation.values, evaluation.run
 
     def barrier(together: Sequence[Any]) -> None:
@@ -167,7 +167,7 @@ def _evaluate(
         """
         preparing = ancestors(equations, parts.preparing) if prepares_again else []
         needed = {v for each in preparing for v in inputs_of(each)}
-        sources = _floating([v for v in given if v in needed])
+        sources = _floating_variables([v for v in given if v in needed])
         before = {v: values[v] for v in (*sources, *outputs_of(preparing))}
         barrier([*held, *sources])
         run(preparing)
@@ -179,7 +179,7 @@ def _evaluate(
     update = 0 if delayed else 2 * FLOPS_A_BYTE * bytes_of(results)
     starts = _starts(parts.stages, cuts.done[-1], update, edge)
     for stage, work in zip(parts.stages, starts, strict=True):
-        held = _needed(received, stage)
+        held = _used_inputs(received, stage)
         end, frontier = cuts.at(work) if held else (begin, [])
         if begin < middle < end:
             run(parts.independent[begin:middle])
@@ -187,12 +187,12 @@ def _evaluate(
             begin = middle
         run(parts.independent[begin:end])
         if delayed and held and end == 0:  # Nothing is computed yet, so hold the inputs.
-            frontier = _floating(_needed(given, parts.independent))
+            frontier = _floating_variables(_used_inputs(given, parts.independent))
         if frontier and delayed:
             sends = list(filter(_sends, stage))
             leading = [each for each in stage if not _sends(each)]
             run_after([*held, *frontier], leading)
-            barrier([*_needed(outputs_of(leading), sends), *frontier])
+            barrier([*_used_inputs(outputs_of(leading), sends), *frontier])
             run(sends)
         elif frontier:
             run_after([*held, *frontier], stage)
@@ -209,7 +209,7 @@ def _evaluate(
     run(parts.independent[begin:])
     if parts.preparing and prepares_again:
         # XLA would wait for a hop before the last loop, if a barrier held its result.
-        held = cuts.at(cuts.done[-1])[1] if delayed else _needed(received, parts.after)
+        held = cuts.at(cuts.done[-1])[1] if delayed else _used_inputs(received, parts.after)
         run_after(held, parts.after)
     else:
         run(parts.after)
@@ -261,11 +261,11 @@ def _inner_sends(equation: core.JaxprEqn) -> list[core.JaxprEqn]:
     return [each for each in inner if each.primitive.name == "all_to_all"]
 
 
-def _floating(values: Sequence[Any]) -> list[Any]:
+def _floating_variables(values: Sequence[Any]) -> list[Any]:
     return [v for v in values if jnp.issubdtype(v.aval.dtype, jnp.floating)]
 
 
-def _needed(values: Sequence[Any], equations: Sequence[core.JaxprEqn]) -> list[Any]:
+def _used_inputs(values: Sequence[Any], equations: Sequence[core.JaxprEqn]) -> list[Any]:
     """Returns the variables in `values` that are inputs of `equations`."""
     taken = {v for each in equations for v in inputs_of(each)}
     return [v for v in values if v in taken]
@@ -333,25 +333,25 @@ class _BarrierPositions:
         needed by the later ones. It keeps the list short, because a barrier forces its operands to
         be stored in memory.
         """
-        made = [
+        produced = [
             v
             for outputs in self._outputs[:end]
             for v in outputs
             if self._last_use.get(v, 0) >= end and jnp.issubdtype(v.aval.dtype, jnp.floating)
         ]
-        made.sort(key=lambda v: (-self._waits[v].bit_count(), bytes_of([v])))
-        frontier, covered = 0, list[int]()  # Bit i of `frontier` selects made[i].
-        for i, v in enumerate(made):
+        produced.sort(key=lambda v: (-self._waits[v].bit_count(), bytes_of([v])))
+        frontier, covered = 0, list[int]()  # Bit i of `frontier` selects produced[i].
+        for i, v in enumerate(produced):
             if not any(self._waits[v] | other == other for other in covered):
                 covered.append(self._waits[v])
                 frontier |= 1 << i
-        sources = {v: 1 << i for i, v in enumerate(made)}
+        sources = {v: 1 << i for i, v in enumerate(produced)}
         for i in range(end, len(self._inputs)):
             own = self._union(sources, i)
             if own and not own & frontier and self._computes[i]:
                 frontier |= own & -own  # The lowest bit is the variable with the most dependencies.
             sources.update(dict.fromkeys(self._outputs[i], own))
-        return [v for i, v in enumerate(made) if frontier >> i & 1]
+        return [v for i, v in enumerate(produced) if frontier >> i & 1]
 
     def _union(self, bits: dict[Any, int], i: int) -> int:
         """Returns the bitwise OR of the masks in `bits` over the inputs of equation `i`.

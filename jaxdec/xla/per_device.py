@@ -16,7 +16,7 @@ from jax.extend import core
 from jax.sharding import Mesh
 
 from jaxdec.xla.jaxpr_edit import evaluate
-from jaxdec.xla.jaxpr_split import Halves, split
+from jaxdec.xla.jaxpr_split import SplitFunction, split
 from jaxdec.xla.per_node import AXIS
 from jaxdec.xla.replicated import leaf_axes
 
@@ -50,7 +50,7 @@ def call(
 
 
 def _local_stage(
-    halves: Halves,
+    halves: SplitFunction,
     leaves: Sequence[jax.Array],
     differs: Sequence[bool],
     n: int,

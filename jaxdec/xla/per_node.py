@@ -31,11 +31,11 @@ from jaxdec.xla import (
     memory,
     passes,
 )
-from jaxdec.xla.dispatch import Lifted, bind_keywords
+from jaxdec.xla.dispatch import PhasedJit, bind_keywords
 from jaxdec.xla.jaxpr_edit import evaluate
-from jaxdec.xla.jaxpr_split import Halves, split
+from jaxdec.xla.jaxpr_split import SplitFunction, split
 from jaxdec.xla.jaxprs import bytes_of, bytes_written, calls_python, has_convolution, walk
-from jaxdec.xla.shared_rounds import Round, Rounds
+from jaxdec.xla.shared_rounds import SharedRounds, TracedRound
 
 AXIS = "node"
 # Splitting is faster than `vmap` if the activations of all nodes would overflow the cache. The
@@ -51,7 +51,7 @@ _WITHOUT_LOOPS: compiler.Options = {"xla_cpu_copy_insertion_use_region_analysis"
 NUMBER = jax.ShapeDtypeStruct((), np.int32)
 
 
-class Simulated(Lifted):
+class SimulatedFunction(PhasedJit):
     """Runs a per-node function for all nodes on one device, with `jax.vmap` or node by node.
 
     Args:
@@ -76,20 +76,25 @@ class Simulated(Lifted):
         disable_passes: Collection[str] = (),
     ):
         in_axes = tuple(in_axes) if isinstance(in_axes, list) else in_axes
-        f, out_axes = in_place.reporting(f, in_axes, donate_argnums), (out_axes, in_axes)
+        f, out_axes = (
+            in_place.with_reported_changes(f, in_axes, donate_argnums),
+            (out_axes, in_axes),
+        )
 
         def lifted(*args: Any, **static: Any) -> Any:
             per_node = bind_keywords(f, static, AXIS)
-            return in_place.joined(*jax.vmap(per_node, in_axes, out_axes, axis_name=AXIS)(*args))
+            return in_place.join_changes(
+                *jax.vmap(per_node, in_axes, out_axes, axis_name=AXIS)(*args)
+            )
 
         super().__init__(lifted, donate_argnums, None, compiler_options, disable_passes)
         self.vmapped = "node_by_node" in disable_passes or vmapped
         self._options, self._rewrites = compiler_options, "cpu_rewrites" not in disable_passes
         self._f, self._in_axes, self._out_axes = f, in_axes, out_axes
-        self._programs: dict[Any, _Programs | None] = {}
+        self._programs: dict[Any, _NodeExecutables | None] = {}
         self._known: dict[str, jax.stages.Compiled] = {}
         shares = "shared_executables" not in disable_passes
-        self._rounds = Rounds(self._jit, self._count_nodes, compiler_options, shares)
+        self._rounds = SharedRounds(self._jit, self._count_nodes, compiler_options, shares)
 
     @property
     def note(self) -> str | None:
@@ -107,10 +112,10 @@ class Simulated(Lifted):
 
     def is_one_program(self, *args: Any, **static: Any) -> bool:
         """Returns whether a call with these arguments would use one `vmap`. Compiles nothing."""
-        return self._chosen(args, static) is None
+        return self._node_executables(args, static) is None
 
     def peak_memory(self, *args: Any, **static: Any) -> int:
-        programs = self._chosen(args, static)
+        programs = self._node_executables(args, static)
         if programs is None:
             return self._rounds.peak_memory(*args, **static)
         return programs.peak_memory()
@@ -120,14 +125,16 @@ class Simulated(Lifted):
         return self._rounds.switch(phases, *args)
 
     def _executable(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[..., Any]:
-        programs = self._chosen(args, kwargs)
+        programs = self._node_executables(args, kwargs)
         if programs is None:
             return self._rounds
         if jax.default_backend() == "cpu":
             memory.keep_freed()
-        return lambda *args, **_: in_place.joined(*programs(jax.tree.leaves(args)))
+        return lambda *args, **_: in_place.join_changes(*programs(jax.tree.leaves(args)))
 
-    def _chosen(self, args: tuple[Any, ...], static: dict[str, Any]) -> "_Programs | None":
+    def _node_executables(
+        self, args: tuple[Any, ...], static: dict[str, Any]
+    ) -> "_NodeExecutables | None":
         if self.vmapped or set(static) - {"phase"}:
             return None
         leaves, structure = jax.tree.flatten(args)
@@ -140,7 +147,7 @@ class Simulated(Lifted):
             self._programs[key] = self._split(args, static) if is_here else None
         return self._programs[key]
 
-    def _split(self, args: tuple[Any, ...], static: dict[str, Any]) -> "_Programs | None":
+    def _split(self, args: tuple[Any, ...], static: dict[str, Any]) -> "_NodeExecutables | None":
         """Splits the function into a part that runs node by node and a part that communicates.
 
         Returns None if one `vmap` over the whole function is faster, or if no part can run node by
@@ -153,7 +160,7 @@ class Simulated(Lifted):
             return None
         donated = [i in self._donates for i, arg in enumerate(args) for _ in jax.tree.leaves(arg)]
         f = functools.partial(self._f, **static)
-        programs = _Programs(
+        programs = _NodeExecutables(
             f,
             args,
             flatten_axes("in_axes", jax.tree.structure(args), self._in_axes),
@@ -193,7 +200,7 @@ class Simulated(Lifted):
         return bytes_written(equations, nodes) < LEAST[has_convolution(equations)]
 
 
-class _Programs:
+class _NodeExecutables:
     """The executables that simulate one training step node by node.
 
     They are specific to one mixing matrix and one input signature. The local stage, typically the
@@ -239,7 +246,7 @@ class _Programs:
         self._at_once = min(nodes, cores() if self._is_cpu else 1)
 
     @functools.cached_property
-    def _halves(self) -> Halves:
+    def _halves(self) -> SplitFunction:
         return split(self._closed, [axis is not None for axis in self._axes])
 
     @functools.cached_property
@@ -251,12 +258,12 @@ class _Programs:
         ]
 
     def __str__(self) -> str:
-        memory: Any = self._alone.memory_analysis()
+        memory: Any = self._local_executable.memory_analysis()
         return f"{self._at_once} at a time, {memory.temp_size_in_bytes / 1e6:,.0f} MB for each"
 
     def peak_memory(self) -> int:
         """Returns the bytes that the larger of the two stages needs, with all arguments."""
-        alone, together = map(footprint.buffers, (self._alone, self.together))
+        alone, together = map(footprint.buffers, (self._local_executable, self.together))
         held = sum(x.size * x.dtype.itemsize for x in (*self._shapes, *self.values))
         local = held + self._at_once * (alone["temporary"] + alone["output"])
         return max(local, footprint.peak(together))
@@ -280,7 +287,12 @@ class _Programs:
         leaves = [*self._constants, *leaves]
         # Convert and compile in the calling thread, because settings such as x64 are thread-local.
         leaves = [x if isinstance(x, jax.Array) else jnp.asarray(x) for x in leaves]
-        alone, stack, joint, together = self._alone, self._stack, self._joint, self.together
+        alone, stack, joint, together = (
+            self._local_executable,
+            self._stack,
+            self._joint,
+            self.together,
+        )
         taken = [*itertools.compress(leaves, self._halves.takes)]
         values = self._allocate()
         lock = threading.Lock()
@@ -302,10 +314,10 @@ class _Programs:
     def _allocate(self) -> jax.stages.Compiled:
         """An executable that allocates [nodes, ...] arrays for the results of all nodes."""
         empty = jax.jit(lambda: [jnp.zeros(x.shape, x.dtype) for x in self.values])
-        return self._compiled(empty.lower())
+        return self._compile_once(empty.lower())
 
     @functools.cached_property
-    def _alone(self) -> jax.stages.Compiled:
+    def _local_executable(self) -> jax.stages.Compiled:
         """The executable for the part of a step that needs no other node, such as backpropagation.
 
         It takes the node's index, and the arguments stacked over all nodes.
@@ -320,7 +332,7 @@ class _Programs:
             return function(*[node] * self._halves.indices, *_node_slices(node, leaves, axes))
 
         taken = [*itertools.compress(self._shapes, self._halves.takes)]
-        return self._compiled(jax.jit(alone, keep_unused=True).lower(NUMBER, taken), options)
+        return self._compile_once(jax.jit(alone, keep_unused=True).lower(NUMBER, taken), options)
 
     @functools.cached_property
     def _stack(self) -> jax.stages.Compiled:
@@ -335,9 +347,9 @@ class _Programs:
 
         found = self._halves.alone.out_avals
         stacker = jax.jit(stack, donate_argnums=0)
-        return self._compiled(stacker.lower(self.values, NUMBER, found))
+        return self._compile_once(stacker.lower(self.values, NUMBER, found))
 
-    def _compiled(
+    def _compile_once(
         self, lowered: jax.stages.Lowered, options: compiler.Options | None = None
     ) -> jax.stages.Compiled:
         """Compiles `lowered`, or reuses the executable if identical code was compiled before."""
@@ -347,7 +359,7 @@ class _Programs:
         return self._known[key]
 
     @functools.cached_property
-    def _joint(self) -> Round:
+    def _joint(self) -> TracedRound:
         """The part of a step that all nodes run together, such as gossip.
 
         It takes the values that the nodes computed separately, and all arguments of the step.
@@ -358,7 +370,7 @@ class _Programs:
 
         together = jax.vmap(of_node, (0, *self._axes), self._out_axes, axis_name=AXIS)
         program = jax.jit(together, donate_argnums=self._donated)
-        return Round(program.trace(self.values, *self._shapes), self._nodes)
+        return TracedRound(program.trace(self.values, *self._shapes), self._nodes)
 
     @functools.cached_property
     def together(self) -> jax.stages.Compiled:
@@ -368,14 +380,14 @@ class _Programs:
         jitted = functools.partial(jax.jit, joint.run_round, keep_unused=True)
         lowered = jitted(donate_argnums=joint.donated).lower(*shapes)
         if not self._is_cpu:
-            compiled = self._compiled(lowered, self._options)
+            compiled = self._compile_once(lowered, self._options)
             if donation.merged_results(compiled):
-                return self._compiled(jitted().lower(*shapes), self._options)
+                return self._compile_once(jitted().lower(*shapes), self._options)
             return compiled
         names = {each.primitive.name for each in walk(self._halves.together.jaxpr.eqns)}
         has_control_flow = not names.isdisjoint({"cond", "scan", "while"})
         options = {} if has_control_flow else _WITHOUT_LOOPS
-        return self._compiled(lowered, compiler.LEAF_BY_LEAF | options)
+        return self._compile_once(lowered, compiler.LEAF_BY_LEAF | options)
 
 
 def cores() -> int:

@@ -32,7 +32,7 @@ def choose() -> None:
     Whenever JAX_PLATFORMS is "cpu", this function also tunes the memory allocator (see
     `memory.keep_freed`).
     """
-    found = choice(os.environ, pathlib.Path("/dev"), _installed())
+    found = choice(os.environ, pathlib.Path("/dev"), _installed_platforms())
     if (found or os.environ.get(VARIABLE)) == "cpu":
         memory.keep_freed()
     if found is None:
@@ -81,7 +81,9 @@ def may_use_tpu() -> bool:
 
     allowed = getattr(jax.config, "jax_platforms", None) or "tpu"
     return (
-        "tpu" in allowed and "libtpu" in _installed() and _has_tpu(os.environ, pathlib.Path("/dev"))
+        "tpu" in allowed
+        and "libtpu" in _installed_platforms()
+        and _has_tpu(os.environ, pathlib.Path("/dev"))
     )
 
 
@@ -124,7 +126,7 @@ def _has(devices: pathlib.Path, patterns: Collection[str]) -> bool:
     return any(any(devices.glob(pattern)) for pattern in patterns)
 
 
-def _installed() -> set[str]:
+def _installed_platforms() -> set[str]:
     found = {each.name for each in importlib.metadata.entry_points(group="jax_plugins")}
     plugins = importlib.util.find_spec("jax_plugins")
     if plugins is not None:

@@ -27,7 +27,7 @@ def call(
     """Calls a per-node function inside `shard_map`, after checking its jaxpr.
 
     Args:
-      f: The function. It returns a pair, as from `in_place.reporting`.
+      f: The function. It returns a pair, as from `in_place.with_reported_changes`.
       args: One node's arguments.
       in_axes: A prefix tree of the arguments, in which None marks those that all nodes share.
       out_axes: A prefix tree of the results. None marks those that must be equal on all nodes.

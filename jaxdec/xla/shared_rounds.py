@@ -24,7 +24,7 @@ from jaxdec.xla.jaxprs import calls_python, free_inputs
 _UNKNOWN: Any = object()
 
 
-class Round:
+class TracedRound:
     """A traced function of all nodes, as code that other rounds may share, and its tables.
 
     Attributes:
@@ -95,15 +95,15 @@ def _restored(values: Sequence[Any], order: Sequence[int]) -> list[Any]:
     return restored
 
 
-class _Shared(NamedTuple):
+class _CompiledRound(NamedTuple):
     """A round, its tables on the device, and a jitted `run_round` that may be another round's."""
 
-    round: Round
+    round: TracedRound
     tables: list[jax.Array]
-    program: donation.Jit
+    program: donation.CheckedJit
 
 
-class Rounds:
+class SharedRounds:
     """Stands in for a jitted function of all nodes, whose keyword `phase` is static.
 
     Args:
@@ -115,18 +115,18 @@ class Rounds:
 
     def __init__(
         self,
-        jitted: donation.Jit,
+        jitted: donation.CheckedJit,
         count_nodes: Callable[[tuple[Any, ...]], int],
         options: compiler.Options | None,
         shares: bool,
     ):
         self._jitted, self._count_nodes = jitted, count_nodes
         self._options, self._shares = options, shares
-        self._by_code: dict[str, donation.Jit] = {}
-        self._by_call: dict[Hashable, _Shared | None] = {}
+        self._by_code: dict[str, donation.CheckedJit] = {}
+        self._by_call: dict[Hashable, _CompiledRound | None] = {}
 
     @property
-    def programs(self) -> list[donation.Jit]:
+    def programs(self) -> list[donation.CheckedJit]:
         """The jitted functions that calls have used."""
         return [self._jitted, *self._by_code.values()]
 
@@ -145,7 +145,9 @@ class Rounds:
             lowered = shared.program.lower(*shared.round.arguments(shared.tables, leaves))
         return footprint.peak(footprint.buffers(lowered.compile()))
 
-    def _find(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[_Shared | None, Any]:
+    def _find(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[_CompiledRound | None, Any]:
         """Returns what a call shares, if anything, and the leaves of its arguments."""
         phase, config = kwargs.get("phase"), cast(Any, jax.config)
         if not (self._shares and isinstance(phase, int)) or config.jax_disable_jit:
@@ -157,17 +159,17 @@ class Rounds:
             shared = self._by_call[key] = self._share(self._round(args, kwargs), leaves)
         return shared, leaves
 
-    def _round(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Round:
-        return Round(self._jitted.trace(*args, **kwargs), self._count_nodes(args))
+    def _round(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> TracedRound:
+        return TracedRound(self._jitted.trace(*args, **kwargs), self._count_nodes(args))
 
-    def _share(self, round_: Round, leaves: list[Any]) -> _Shared | None:
+    def _share(self, round_: TracedRound, leaves: list[Any]) -> _CompiledRound | None:
         if not round_.may_share:
             return None
         tables = jax.device_put(round_.tables)
         options = {"compiler_options": self._options, "keep_unused": True}
-        program = donation.Jit(round_.run_round, round_.donated, (), **options)
+        program = donation.CheckedJit(round_.run_round, round_.donated, (), **options)
         code = internals.program_key(program.lower(*round_.arguments(tables, leaves)))
-        return _Shared(round_, tables, self._by_code.setdefault(code, program))
+        return _CompiledRound(round_, tables, self._by_code.setdefault(code, program))
 
     def switch(self, phases: Sequence[int], *args: Any) -> Callable[..., PyTree]:
         """Returns `f(index, *args)`, which runs the round `phases[index]` for a traced index.
@@ -186,7 +188,7 @@ class Rounds:
             groups[key].append(round_)
             branch_and_row.append((list(groups).index(key), len(groups[key]) - 1))
 
-        def run(rounds: list[Round], row: jax.Array, *args: Any) -> PyTree:
+        def run(rounds: list[TracedRound], row: jax.Array, *args: Any) -> PyTree:
             stacks = map(np.stack, zip(*(each.tables for each in rounds), strict=True))
             tables, first = [jnp.asarray(x)[row] for x in stacks], rounds[0]
             return first.result(first.run_round(*first.arguments(tables, jax.tree.leaves(args))))

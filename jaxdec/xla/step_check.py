@@ -27,14 +27,14 @@ class Findings(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class _Value:
+class _ArrayFacts:
     """What is known of an array. Copies of the array share one object."""
 
     updates: int = -1  # How often it was updated, or -1 unless it is a version of a parameter.
     reads: int = -1  # The latest version that has reached it through a product, as in a gradient.
 
 
-_ZERO = _Value()
+_ZERO = _ArrayFacts()
 
 
 def mark_sent(tree: Any) -> None:
@@ -56,7 +56,7 @@ def read(step: jax.stages.Traced, count: int, params: Sequence[int]) -> Findings
         return Findings(set(), set(), [])
 
 
-def unchanged(f: Callable[[Any], Any], tree: Any) -> set[int]:
+def unchanged_leaves(f: Callable[[Any], Any], tree: Any) -> set[int]:
     """Returns the indices of the leaves that `f` returns as they were, in a tree like `tree`."""
     jaxpr = jax.make_jaxpr(f)(tree).jaxpr
     with contextlib.suppress(AttributeError, LookupError, TypeError):  # `read` warns of these.
@@ -71,8 +71,8 @@ def _read(jaxpr: core.Jaxpr, count: int, params: Sequence[int]) -> Findings:
                 f"train_step has a shard_map with mesh={dict(each.params['mesh'].shape)}, which "
                 'lacks the axis "node"; give it the mesh of Nodes'
             )
-    old = [_Value(0 if i in params else -1) for i in range(len(jaxpr.invars))]
-    new = _follow(jaxpr, old, sent := list[_Value]())
+    old = [_ArrayFacts(0 if i in params else -1) for i in range(len(jaxpr.invars))]
+    new = _follow(jaxpr, old, sent := list[_ArrayFacts]())
     index = {old[i]: i for i in range(count)}
     return Findings(
         unchanged={i for i in range(count) if new[i] is old[i]},
@@ -81,14 +81,16 @@ def _read(jaxpr: core.Jaxpr, count: int, params: Sequence[int]) -> Findings:
     )
 
 
-def _follow(jaxpr: core.Jaxpr, inputs: Sequence[_Value], sent: list[_Value]) -> list[_Value]:
+def _follow(
+    jaxpr: core.Jaxpr, inputs: Sequence[_ArrayFacts], sent: list[_ArrayFacts]
+) -> list[_ArrayFacts]:
     """Returns the values of a jaxpr's outputs, and adds the operands of gossip to `sent`."""
     known = dict(zip(jaxpr.invars[::-1], inputs[::-1], strict=False))  # A cond has one more.
 
-    def value(v: Any) -> _Value:
+    def value(v: Any) -> _ArrayFacts:
         if isinstance(v, core.Literal):
-            return _ZERO if _magnitude(v) == 0 else _Value()
-        return known.get(v) or _Value()
+            return _ZERO if _magnitude(v) == 0 else _ArrayFacts()
+        return known.get(v) or _ArrayFacts()
 
     for each in jaxpr.eqns:
         operands = list(map(value, each.invars))
@@ -115,13 +117,13 @@ def _magnitude(v: Any) -> float:
     return abs(complex(v.val)) if is_number and isinstance(v, core.Literal) else jnp.inf
 
 
-def _either(values: Sequence[_Value]) -> _Value:
+def _either(values: Sequence[_ArrayFacts]) -> _ArrayFacts:
     if len(set(values)) == 1:
         return values[0]
-    return _Value(max(x.updates for x in values), max(x.reads for x in values))
+    return _ArrayFacts(max(x.updates for x in values), max(x.reads for x in values))
 
 
-def _results(equation: Any, operands: list[_Value]) -> list[_Value]:
+def _results(equation: Any, operands: list[_ArrayFacts]) -> list[_ArrayFacts]:
     name = equation.primitive.name
     if name in _COPIES:
         return operands
@@ -137,15 +139,15 @@ def _results(equation: Any, operands: list[_Value]) -> list[_Value]:
         whole = [x for x, v in pairs if _shape(v) == _shape(equation.outvars[0])]
         updates = max((x.updates for x in whole), default=-1)
         if name in ("add", "sub"):
-            return [_Value(updates + (0 <= updates <= reads), reads)]
+            return [_ArrayFacts(updates + (0 <= updates <= reads), reads)]
         is_decay = name == "mul" and any(_magnitude(v) < 0.5 for v in equation.invars)
-        return [_Value(updates if len(whole) == 1 and not is_decay else -1, reads)]
+        return [_ArrayFacts(updates if len(whole) == 1 and not is_decay else -1, reads)]
     if any(each.primitive.name in _PRODUCTS for each in jaxprs.walk([equation])):
         reads = max([reads, *(x.updates for x in operands)])
-    return [_Value(reads=reads) for _ in equation.outvars]
+    return [_ArrayFacts(reads=reads) for _ in equation.outvars]
 
 
-def _loop(loop: Any, operands: list[_Value]) -> list[_Value]:
+def _loop(loop: Any, operands: list[_ArrayFacts]) -> list[_ArrayFacts]:
     """Returns the results of a loop, which updates the parameters that it carries and changes."""
     body = loop.params["body_jaxpr" if loop.primitive.name == "while" else "jaxpr"].jaxpr
     operands, results = operands[len(operands) - len(body.invars) :], _results(loop, operands)
@@ -154,11 +156,11 @@ def _loop(loop: Any, operands: list[_Value]) -> list[_Value]:
         sum(_shape(a) == _shape(b) for a, b in zip(outer[::-1], inner[::-1], strict=False))
         for outer, inner in ((loop.invars, body.invars), (loop.outvars, body.outvars))
     )
-    before = [_Value() for _ in operands]
+    before = [_ArrayFacts() for _ in operands]
     after = _follow(body, before, [])
     for i, place in enumerate(range(end - count, end)):
         if after[i] is before[place]:
             results[i] = operands[place]
         elif (updates := operands[place].updates) >= 0:
-            results[i] = _Value(updates + loop.params.get("length", 2), results[i].reads)
+            results[i] = _ArrayFacts(updates + loop.params.get("length", 2), results[i].reads)
     return results

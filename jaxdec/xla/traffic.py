@@ -16,7 +16,7 @@ _BYTES, _SHARE = 1024, 0.1
 def check(compiled: jax.stages.Compiled, mesh: Mesh) -> None:
     """Warns if a step sends much between nodes besides gossip."""
     try:
-        gossip, others = _between_nodes(hlo.Module(compiled.as_text() or ""), mesh)
+        gossip, others = _between_nodes(hlo.HloModule(compiled.as_text() or ""), mesh)
     except ValueError as error:
         warn(f"the step's traffic between nodes was not checked: {error}", RuntimeWarning)
         return
@@ -28,7 +28,7 @@ def check(compiled: jax.stages.Compiled, mesh: Mesh) -> None:
         )
 
 
-def _between_nodes(module: hlo.Module, mesh: Mesh) -> tuple[int, collections.Counter[str]]:
+def _between_nodes(module: hlo.HloModule, mesh: Mesh) -> tuple[int, collections.Counter[str]]:
     """Returns the bytes in the operands of gossip, and in those of each other collective."""
     node_of = np.indices(mesh.devices.shape)[mesh.axis_names.index("node")].ravel()
     gossip, others = 0, collections.Counter[str]()

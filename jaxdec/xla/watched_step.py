@@ -4,7 +4,7 @@ Code can only depend on an integer through what it reads from it: the outcome of
 the value itself. The stand-in does its arithmetic for all steps at once, and each read narrows the
 steps to those that would have read the same.
 
->>> watch = Watch(step=1, count=8)
+>>> watch = StepReads(step=1, count=8)
 >>> (WatchedStep(np.arange(8), watch) + 1) % 4 == 0
 False
 >>> np.flatnonzero(~watch.alike).tolist()
@@ -19,11 +19,11 @@ from typing import Any
 
 import numpy as np
 
-# `Programs` compares this many consecutive steps in one trace.
+# `StepRepresentatives` compares this many consecutive steps in one trace.
 _BLOCK = 2**16
 
 
-class Watch:
+class StepReads:
     """What the code that is traced for one step has read from the step's number.
 
     Args:
@@ -72,7 +72,7 @@ class WatchedStep:
 
     __class__ = int  # type: ignore[assignment]
 
-    def __init__(self, values: np.ndarray, watch: Watch):
+    def __init__(self, values: np.ndarray, watch: StepReads):
         self._values = values
         self._watch = watch
 
@@ -122,10 +122,10 @@ def steps_like(
 ) -> np.ndarray | None:
     """Returns which of `steps` run the code of `steps[index]`, or None if that needs a true int.
 
-    `trace(number)` traces the code for a stand-in. See `Watch` for the options.
+    `trace(number)` traces the code for a stand-in. See `StepReads` for the options.
     """
     for reads_remainders in (False, True):
-        watch = Watch(
+        watch = StepReads(
             index, len(steps), rounds, reads_remainders=reads_remainders, hides_text=hides_text
         )
         with contextlib.suppress(Exception):  # A fault of the code recurs with a true int.
@@ -136,7 +136,7 @@ def steps_like(
     return None
 
 
-class Programs:
+class StepRepresentatives:
     """Maps each step to an earlier one whose compiled program it can run."""
 
     def __init__(self, first: int):

@@ -11,7 +11,7 @@ from flax import nnx
 
 import jaxdec
 from jaxdec.models.adapters.base import by_name
-from jaxdec.models.lora import Adapter
+from jaxdec.models.lora import LoraAdapter
 from jaxdec.run.build import build
 from jaxdec.xla.jaxprs import walk
 from tests.references.algorithms import orthogonalized
@@ -69,7 +69,7 @@ def test_a_gpt_uses_muon_only_within_its_blocks(scan_layers):
 
 @pytest.mark.slow
 def test_lora_factors_use_muon_although_one_starts_with_a_zero_gradient():
-    model = nnx.Dict(stacked=Adapter((2, 6, 5), 3, np.random.default_rng(0)))
+    model = nnx.Dict(stacked=LoraAdapter((2, 6, 5), 3, np.random.default_rng(0)))
     assert _with_muon(model) == {"stacked.a", "stacked.b"}
 
     def loss(model, batch):

@@ -54,7 +54,7 @@ def _largest_error_with_stale_updates(rate, momentum, late, staleness, stale_sha
     """
     job = tallies.Sharing(1, 99, 1, 0, 0, 0, "", tallies.Closing(1.0), stale_share=stale_share)
     since = {"fresh": 98, "stale": 98 - staleness}
-    marks = {name: tallies.Mark("", 1.0, 1.0, 1.0, 99, since[name]) for name in since}
+    marks = {name: tallies.UpdateDeclaration("", 1.0, 1.0, 1.0, 99, since[name]) for name in since}
     weights = tallies.tally_of(job, marks, None).weights
     factors = np.array(np.meshgrid(*[[1e-6, 0.01, 0.1, 0.3, 0.6, 0.9, 1]] * 2))
     x = np.ones_like(factors)

@@ -8,7 +8,7 @@ import pytest
 from jaxdec.errors import CheckpointError
 from jaxdec.trainer.trainer import train_and_evaluate
 from jaxdec.workdir import per_node, stored
-from jaxdec.workdir.per_node import Manifest, Part
+from jaxdec.workdir.per_node import Manifest, NodePart
 from tests.support import runs
 from tests.support.host_jobs import start
 from tests.support.old_run import OLD, PER_NODE, assert_ends_like_the_old_run
@@ -52,6 +52,6 @@ def test_an_interrupted_save_is_ignored_but_a_missing_disk_is_an_error(tmp_path)
 
 
 def test_lost_workers_get_a_survivor_and_parts_of_different_starts_do_not_mix():
-    parts = [Part(5, node, True, Manifest(3, [1, 2], "a")) for node in (1, 2)]
-    parts += [Part(9, node, True, Manifest(2, [0, 1], "bc"[node])) for node in (0, 1)]
+    parts = [NodePart(5, node, True, Manifest(3, [1, 2], "a")) for node in (1, 2)]
+    parts += [NodePart(9, node, True, Manifest(2, [0, 1], "bc"[node])) for node in (0, 1)]
     assert per_node.complete(parts) == {5: [parts[0], parts[0], parts[1]]}

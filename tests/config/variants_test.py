@@ -66,7 +66,7 @@ def test_an_algorithm_and_its_all_reduce_take_the_same_steps(algorithm):
 )
 def test_a_verdict_says_that_it_changes_the_optimizer(algorithm, convert, change):
     config = config_of(algorithm)
-    method = verdict.Method("it", 1.0, 1.0, (), variants.caveat(config, convert(config)))
+    method = verdict.TrainingMethod("it", 1.0, 1.0, (), variants.caveat(config, convert(config)))
     assert f"change the optimizer from {change}" in verdict.text([method])
 
 

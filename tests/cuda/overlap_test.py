@@ -145,7 +145,7 @@ def test_an_own_loop_gets_the_same_overlap():
         step = jaxdec.nodes.on_mesh(node_step, mesh, **options)
         lowered = step.lower([stacked(WIDTH)] * LAYERS, stacked(128), phase=0)
         text = lowered.compile(compiler_options=AHEAD_OF_TIME["cuda"]).as_text()
-        return overlap(schedule.read(hlo.Module(text), mesh, target.hosts))
+        return overlap(schedule.read(hlo.HloModule(text), mesh, target.hosts))
 
     assert share(compiler_options=jaxdec.nodes.xla_options(mesh)) >= 0.95
     assert share() >= 0.95
@@ -173,7 +173,7 @@ def test_the_step_of_a_billion_parameters_holds_two_gradients_and_little_more():
 def with_streams(run, target, dump):
     """Returns the step's schedule, after comparing its streams with those in XLA's own dump."""
     options = AHEAD_OF_TIME["cuda"] | {"xla_dump_to": str(dump), "xla_dump_hlo_as_text": True}
-    module = hlo.Module(run.program.lower(0).compile(compiler_options=options).as_text())
+    module = hlo.HloModule(run.program.lower(0).compile(compiler_options=options).as_text())
     [thunks], [names] = (dump.glob(f"*.thunk_{kind}.txt") for kind in ("sequence", "metadata"))
     started = re.findall(r"(\d+): kAsyncStart .*stream=(\w+\[\d+\])", thunks.read_text())
     streams = {int(thunk): stream for thunk, stream in started}

@@ -18,7 +18,7 @@ COUNTS = 3, 9, 9, 11
 def test_no_collective_is_in_the_loop(name):
     target = targets.find("cuda:rtx4090:4x1")
     run = built(target, **SIZES, **COMMUNICATION[name], node_microbatches=COUNTS)
-    module = hlo.Module(
+    module = hlo.HloModule(
         run.program.lower(0).compile(compiler_options=AHEAD_OF_TIME["cuda"]).as_text()
     )
     total, in_loops = collectives_in_loops(module)

@@ -102,9 +102,9 @@ def as_tfrecords(path, **fields):
 
 def test_a_dataset_is_prepared_if_one_of_its_formats_is_array_record(tmp_path):
     as_tfrecords(path := write(tmp_path / "pets"))
-    assert catalog.Entry("pets").splits(tmp_path) is None
+    assert catalog.ImageDatasetSpec("pets").splits(tmp_path) is None
     as_tfrecords(path, alternativeFileFormats=["array_record"])
-    assert catalog.Entry("pets").splits(tmp_path)
+    assert catalog.ImageDatasetSpec("pets").splits(tmp_path)
     assert len(data.load("pets", tmp_path).train)
 
 

@@ -15,7 +15,7 @@ import pytest
 import jaxdec
 from jaxdec import data
 from jaxdec.config import factories
-from jaxdec.data.indexed import Arrays, check_partition, examples
+from jaxdec.data.indexed import ArraySource, check_partition, examples
 from jaxdec.data.parallel_text.buckets import BucketedNodeBatches
 from jaxdec.data.parallel_text.sentence_pairs import SentencePairs, Texts
 from jaxdec.data.placeholders import OUTLINES
@@ -122,7 +122,7 @@ FORMS = {
 
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_of_labels_gives_the_partition_of_integers(form):
-    train = Arrays(FORMS[form], "train")
+    train = ArraySource(FORMS[form], "train")
     for name, alpha in (("by_class", None), ("by_file", None), ("dirichlet", 0.5)):
         check_partition(name, train)
         found, expected = (data.split(name, x, 3, 1, alpha) for x in (train.groups, Y))

@@ -21,7 +21,7 @@ from configs import quickstart
 from jaxdec.config.settings import resolve
 from jaxdec.config.validate import validate
 from jaxdec.distributed import control_sockets, handshake, heartbeat
-from jaxdec.distributed.control_sockets import Watch, meet
+from jaxdec.distributed.control_sockets import HeartbeatThread, meet
 from jaxdec.distributed.launchers import Job, find
 from jaxdec.errors import ConfigError, HostsError, TrainingInterruptedError
 from jaxdec.loop.reporting.metrics import RunLog
@@ -343,7 +343,7 @@ def test_all_are_told_of_a_death_that_one_sees():
     """Process 2 is connected to process 0 only."""
     with control_wires(3) as peers:
         reasons = {0: [], 2: []}
-        watches = [Watch(peers[i], 30, reasons[i].append) for i in (0, 2)]
+        watches = [HeartbeatThread(peers[i], 30, reasons[i].append) for i in (0, 2)]
         peers[1][0].send({"step": 7})
         wait_until(lambda: peers[0][0].step == 7)
         peers[1][0].wire.close()
@@ -358,7 +358,7 @@ def test_all_are_told_of_a_death_that_one_sees():
 def test_a_death_that_causes_an_error_is_named_even_if_the_watch_is_late():
     with control_wires(2) as peers:
         reasons = []
-        watch = Watch(peers[0], runs.HANGS, reasons.append)
+        watch = HeartbeatThread(peers[0], runs.HANGS, reasons.append)
         watch._stopped.set()
         watch._thread.join()
         peers[1][0].send({"step": 7})
@@ -381,7 +381,7 @@ def test_silence_is_noticed_on_both_sides(monkeypatch):
     with control_wires(3) as peers:
         clock = _inject_clock(monkeypatch)
         reasons = {0: [], 1: []}
-        watches = [Watch(peers[i], 1, reasons[i].append) for i in (0, 1)]
+        watches = [HeartbeatThread(peers[i], 1, reasons[i].append) for i in (0, 1)]
         _pass(clock, 1, beating=[peers[0][0], peers[1][0]])
         assert reasons == {0: [], 1: []}
         clock.sleep(0.25)
@@ -396,7 +396,7 @@ def test_heartbeats_prevent_a_timeout(monkeypatch):
     with control_wires(2) as peers:
         clock = _inject_clock(monkeypatch)
         reasons = []
-        watches = [Watch(each, 1, reasons.append) for each in peers]
+        watches = [HeartbeatThread(each, 1, reasons.append) for each in peers]
         _pass(clock, 3, beating=[peers[0][0], peers[1][0]])
         assert reasons == []
         for watch in watches:
@@ -408,7 +408,10 @@ def test_a_clean_exit_is_ignored_and_a_failure_is_reported(failure, expected, mo
     with control_wires(2) as peers:
         clock = _inject_clock(monkeypatch)
         reasons = []
-        first, second = Watch(peers[0], 1, reasons.append), Watch(peers[1], 1, print)
+        first, second = (
+            HeartbeatThread(peers[0], 1, reasons.append),
+            HeartbeatThread(peers[1], 1, print),
+        )
         _pass(clock, 0, beating=[peers[0][0], peers[1][0]])
         second.stop(failure)
         wait_until(lambda: not first._peers and first.is_ending == bool(failure))

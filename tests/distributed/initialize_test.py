@@ -44,7 +44,7 @@ def detect(monkeypatch):
     """Pretends to be a TPU host. Returns the mock that stands in for JAX's pod detection."""
     monkeypatch.setattr(jax.distributed, "initialize", mock.Mock())
     monkeypatch.setattr(jax, "config", mock.Mock(jax_platforms=None))
-    monkeypatch.setattr(platforms, "_installed", lambda: {"libtpu"})
+    monkeypatch.setattr(platforms, "_installed_platforms", lambda: {"libtpu"})
     monkeypatch.setenv("TPU_WORKER_HOSTNAMES", "localhost,localhost")
     return jax.distributed.initialize
 

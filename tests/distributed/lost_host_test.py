@@ -106,7 +106,7 @@ def test_a_process_is_blamed_for_an_error_that_the_first_does_not_share(
     monkeypatch.setattr(control_sockets, "GRACE", 0)
     with control_wires(3) as peers:
         reasons = []
-        watch = control_sockets.Watch(peers[0], runs.HANGS, reasons.append, leads=True)
+        watch = control_sockets.HeartbeatThread(peers[0], runs.HANGS, reasons.append, leads=True)
         watch.own_failure = own
         peers[2][0].send({"ended": "no memory on device 2"})
         wait_until(lambda: reasons)

@@ -172,7 +172,7 @@ jaxdec.fit(
 def _start_training(cluster, folder, engine, hosts=2):
     (folder / "held.py").write_text(HELD.format(engine=engine))
     cluster.environment["JAX_NUM_CPU_DEVICES"] = "1"
-    shape = job_files.Shape(hosts, 2 // hosts, 2 // hosts, engine)
+    shape = job_files.JobShape(hosts, 2 // hosts, 2 // hosts, engine)
     (folder / "job.sbatch").write_text(job_files.render_shaped("slurm", shape, ["held.py"]))
     number = _submit(cluster, folder, "sbatch job.sbatch")
     until(lambda: read_records(folder / "run") or _has_ended(cluster, number))
@@ -290,7 +290,7 @@ def test_a_job_whose_save_overruns_the_time_limit_is_requeued(tmp_path):
         cluster.environment |= {"PYTHON": str(python), "JAXDEC_HUB": "unused"}
         jobs = {}
         for engine in ("spmd", "host", "peers"):
-            file = job_files.render_shaped("slurm", job_files.Shape(1, 1, 1, engine), ["x.py"])
+            file = job_files.render_shaped("slurm", job_files.JobShape(1, 1, 1, engine), ["x.py"])
             (tmp_path / engine).write_text(file)
             jobs[engine] = number = _submit(cluster, tmp_path, f"sbatch {engine}")
             until((tmp_path / f"saving-{number}").exists)

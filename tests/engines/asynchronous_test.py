@@ -15,7 +15,7 @@ import pytest
 import jaxdec
 from jaxdec.engines.asynchronous import runner
 from jaxdec.engines.asynchronous.averaging import PairwiseAverage
-from jaxdec.engines.asynchronous.replica import Model, Replica
+from jaxdec.engines.asynchronous.replica import NodeModel, Replica
 from jaxdec.engines.asynchronous.worker import Tickets
 from jaxdec.errors import NotFiniteError, PeerLostError
 from jaxdec.tools import replay
@@ -265,4 +265,4 @@ def test_a_trace_that_is_cut_short_is_named():
 
 def test_an_unknown_mode_is_named():
     with pytest.raises(ValueError, match="mode='eager' must be one of delta, strict"):
-        Replica(Model({}, {}, {}), make_update(optax.sgd(0.1)), "eager")
+        Replica(NodeModel({}, {}, {}), make_update(optax.sgd(0.1)), "eager")

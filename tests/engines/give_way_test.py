@@ -6,11 +6,11 @@ from unittest import mock
 
 import numpy as np
 
-from jaxdec.engines.host.exchange import Exchange
+from jaxdec.engines.host.exchange import BackgroundExchange
 
 
 def test_the_wait_is_for_the_newest_exchange_and_ends_when_that_is_overdue():
-    exchange = Exchange(mock.Mock(rank=0), None, (), 0)
+    exchange = BackgroundExchange(mock.Mock(rank=0), None, (), 0)
     with (
         mock.patch.object(time, "monotonic", return_value=100.0) as clock,
         mock.patch.object(concurrent.futures, "wait") as wait,

@@ -12,7 +12,7 @@ import pytest
 
 from jaxdec import nodes, topology
 from jaxdec.engines.host import buckets
-from jaxdec.engines.host.rounds import Rounds
+from jaxdec.engines.host.rounds import NeighbourTable
 from jaxdec.engines.host.steps import GossipStepper
 from jaxdec.errors import ConfigError
 from jaxdec.run import build as run
@@ -129,7 +129,7 @@ class FakeExchange:
             return [sum(messages[node, step, number] for node in range(graph.n))]
         return [
             messages[route.source, step, number]
-            for route in Rounds(graph, self._node).routes(step)
+            for route in NeighbourTable(graph, self._node).routes(step)
             if route.source is not None
         ]
 
@@ -242,13 +242,13 @@ def test_parts_of_a_round_make_its_matrix(graph):
     for step in range(graph.period):
         matrix = np.zeros((graph.n, graph.n))
         for node in range(graph.n):
-            parts = Rounds(graph, node).routes(step)
+            parts = NeighbourTable(graph, node).routes(step)
             for part in parts:
                 if part.source is not None:
                     matrix[node, part.source] += part.weight[1]
                     (back,) = [
                         each
-                        for each in Rounds(graph, part.source).routes(step)
+                        for each in NeighbourTable(graph, part.source).routes(step)
                         if each.tag == part.tag
                     ]
                     assert node in back.targets

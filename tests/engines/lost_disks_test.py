@@ -4,12 +4,12 @@ import pytest
 
 from jaxdec.errors import CheckpointError
 from jaxdec.workdir import per_node
-from jaxdec.workdir.per_node import Manifest, Part
+from jaxdec.workdir.per_node import Manifest, NodePart
 
 
 def parts(step, finished, unfinished=(), *, nodes=3, generation=1):
     manifest = Manifest(nodes, list(range(nodes)), f"start {generation}", generation)
-    return [Part(step, i, i in finished, manifest) for i in (*finished, *unfinished)]
+    return [NodePart(step, i, i in finished, manifest) for i in (*finished, *unfinished)]
 
 
 @pytest.mark.parametrize(

@@ -23,13 +23,13 @@ from experiments.peers.trial import journal
 from jaxdec.config.validate import validate
 from jaxdec.data import split
 from jaxdec.data.dataset import NodeBatches
-from jaxdec.data.indexed import Arrays
+from jaxdec.data.indexed import ArraySource
 from jaxdec.engines.peers import tuning
 from jaxdec.engines.peers.dense_replica import DenseReplica
 from jaxdec.errors import ConfigError, TrainingInterruptedError
 from jaxdec.peers import invitation
 from jaxdec.peers.plan import Plan
-from jaxdec.peers.records import Record, Speed, Timing, Tuning
+from jaxdec.peers.records import RunState, Speed, Timing, Tuning
 from jaxdec.run import schedules
 from tests.peers.conftest import HERE, hub  # noqa: F401
 from tests.programs import peer as program
@@ -59,7 +59,7 @@ def members(folder):
 
 def replayed(folder, shared, is_exact, is_fresh):
     """Repeats a peer's journal in float64, and yields whenever it needs another peer's result."""
-    data = Arrays({"x": program.X, "y": program.Y}, "train")
+    data = ArraySource({"x": program.X, "y": program.Y}, "train")
     parts = split("iid", data.groups, program.NODES, 0)
     groups, pending, late = [np.array([0, 1, 1, 1.0]), np.array([1, 0, 0, 0.0])], {}, {}
     x, z, outer, mu, nu, t = (*np.zeros((5, 4)), 0)  # The entries are b and w.
@@ -300,7 +300,7 @@ def test_sparse_peers_match_a_replay_and_keep_equal_anchors(internet):
 
 
 async def _record(documents):
-    return (await documents.read(Record, "record"))[0]
+    return (await documents.read(RunState, "record"))[0]
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import pytest
 from jaxdec.engines.asynchronous.averaging import FlatAverage, PairwiseAverage
 from jaxdec.engines.asynchronous.process_replica import ProcessReplica
 from jaxdec.engines.asynchronous.replica import Replica, moved
-from jaxdec.engines.node import Model
+from jaxdec.engines.node import NodeModel
 from jaxdec.errors import NotFiniteError
 from tests import ON_GPUS
 
@@ -18,7 +18,7 @@ OWN, OTHER, GRADIENT = map(list, np.random.default_rng(0).random((3, ARRAYS, *SH
 
 def make(kind, pairing):
     update = jax.jit(lambda g, state, x, _: (jax.tree.map(jnp.subtract, x, g), state))
-    replica = kind(Model(jax.device_put(OWN), (), {}), update, pairing=pairing)
+    replica = kind(NodeModel(jax.device_put(OWN), (), {}), update, pairing=pairing)
     replica.compile(GRADIENT)
     return replica
 

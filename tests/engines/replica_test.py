@@ -245,7 +245,7 @@ def test_a_peers_step_is_audited_and_checked_without_its_outer_state(monkeypatch
         audit(config, targets.find("cpu:2"))
 
     run = build(config, abstract=True, processes=trainer.PeerProcess(None, None, 4))
-    needed = device_memory.needed(run.program)
+    needed = device_memory.step_bytes(run.program)
     assert 2 * size < needed < 6 * size
     monkeypatch.setattr(device_memory, "limit", lambda: 0.9 * needed)
     with pytest.raises(ConfigError, match=r"set XLA_CLIENT_MEM_FRACTION=0\.9"):

@@ -141,7 +141,7 @@ def test_a_counter_that_may_hide_a_schedule_is_named():
 
 
 def test_a_checkpoint_writes_only_the_new_events(tmp_path):
-    writer, path = trace.Writer(tmp_path), tmp_path / "trace_00000000.npz"
+    writer, path = trace.TraceWriter(tmp_path), tmp_path / "trace_00000000.npz"
     times, sizes = np.random.default_rng(0).random((12, 500)), []
     for i, each in enumerate(times):
         events = Events([0] * 500, range(500), [i] * 500, each)

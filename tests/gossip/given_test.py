@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from jaxdec import Gossip, nodes, topology, wire
-from jaxdec.gossip.given import UNROLLED, Given, Graph
+from jaxdec.gossip.given import UNROLLED, DynamicGraphGossip, EdgeArrays
 from jaxdec.topology import blocks, changing, functions
 from tests.support import marks
 
@@ -21,9 +21,9 @@ def _float64():
 
 def _given(graph, mass=None, **options):
     edges = blocks.messages(graph, 0)
-    return Given(
+    return DynamicGraphGossip(
         functions.stand_in(graph.n),
-        graph=Graph.padded(edges, graph.n, len(edges.source) + 3),
+        graph=EdgeArrays.padded(edges, graph.n, len(edges.source) + 3),
         degree=int(np.bincount(edges.receiver).max()),
         least=edges.weight.min(),
         mass=None if mass is None else jnp.asarray(mass),

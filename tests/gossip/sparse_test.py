@@ -5,12 +5,12 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jaxdec.gossip.sparse import Codec
+from jaxdec.gossip.sparse import SparseCodec
 from tests.references.local_steps import sparsified
 
 pytestmark = pytest.mark.oldest
 
-CODEC = Codec(1 / 32)
+CODEC = SparseCodec(1 / 32)
 
 
 @pytest.mark.slow

@@ -68,7 +68,7 @@ def test_integers_are_unbiased_and_off_by_less_than_a_step(form, largest):
 def in_int2(request):
     if request.param == "jax":
         return lambda x: np.asarray(_roundtrip(wire.Int2(), np.float32(x), None))
-    codec = dense.Codec("int2")
+    codec = dense.DenseCodec("int2")
     return lambda x: codec.decode(codec.encode(x).tobytes())[: x.size]
 
 

@@ -10,13 +10,13 @@ from jax import lax
 from jax.ad_checkpoint import checkpoint_name
 from jax.experimental import pallas
 
-from jaxdec.identity.descriptions import Graph, change
+from jaxdec.identity.descriptions import ValueGraph, change
 
 X = jax.ShapeDtypeStruct((4, 4), np.float32)
 
 
 def described(f):
-    graph = Graph()
+    graph = ValueGraph()
     return graph.describe(graph.add(jax.make_jaxpr(f)(X)))
 
 

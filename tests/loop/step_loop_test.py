@@ -16,7 +16,7 @@ X = np.random.default_rng(0).normal(size=(50, 3)).astype(np.float32)
 SOURCES = {
     "shared": X,
     "own": jaxdec.each_node(lambda node: X[node * 10 : node * 11 + 7]),
-    "subset": jaxdec.data.dataset.Subset(jaxdec.data.indexed.Arrays(X, "x"), np.arange(3, 40)),
+    "subset": jaxdec.data.dataset.Subset(jaxdec.data.indexed.ArraySource(X, "x"), np.arange(3, 40)),
 }
 # The algorithms that gossip, also on graphs that change from step to step.
 GOSSIPING = [
@@ -153,7 +153,7 @@ def test_a_call_is_short_enough_for_ctrl_c(step_seconds, log_every, monkeypatch)
     settings = types.SimpleNamespace(steps=2000, profile_steps=0, keep_every=None, **intervals)
     loop = types.SimpleNamespace(capacity=100)
     now, busy_until, taken = 0.0, 0.0, []
-    pace = step_loop.Pace(settings, loop, lambda: now)
+    pace = step_loop.StepsPerCall(settings, loop, lambda: now)
     while sum(taken) < 2000:
         taken.append(pace.next_count(sum(taken)))
         now = max(now + 1e-4, busy_until)  # The host waits for the previous call.

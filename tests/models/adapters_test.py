@@ -15,7 +15,7 @@ from flax import nnx
 import jaxdec
 from jaxdec.errors import ConfigError
 from jaxdec.models import Stateful, take_apart
-from jaxdec.run.tasks.tracing import objective
+from jaxdec.run.tasks.tracing import make_objective
 
 X = np.float32([[4, 4], [6, 6]])
 
@@ -135,12 +135,12 @@ def test_trainable_may_be_a_tree_of_booleans(make):
 
 def test_a_bound_linen_module_keeps_its_weights():
     model = nn.Dense(1, use_bias=False).bind({"params": {"kernel": np.full((2, 1), 7.0, "f")}})
-    np.testing.assert_array_equal(objective(model, mean_output, X).pure.params["kernel"], 7)
+    np.testing.assert_array_equal(make_objective(model, mean_output, X).pure.params["kernel"], 7)
 
 
 def test_an_unknown_axis_is_an_error_that_names_the_right_one():
     with pytest.raises(ConfigError, match=r"axis_name='batch'.*use axis_name='node'"):
-        objective(nn.BatchNorm(False, axis_name="batch"), mean_output, X)
+        make_objective(nn.BatchNorm(False, axis_name="batch"), mean_output, X)
 
 
 @pytest.mark.slow
@@ -178,7 +178,7 @@ def test_explicit_state_goes_through_the_loss(fields):
 )
 def test_state_that_does_not_fit_is_an_error(model, returned, message):
     with pytest.raises(ConfigError, match=message):
-        objective(model, lambda model, x: (x.mean(), *returned), X)
+        make_objective(model, lambda model, x: (x.mean(), *returned), X)
 
 
 def test_an_equinox_state_is_never_dropped_silently():

@@ -20,7 +20,7 @@ from tests.support.simulated_peers import ENDLESS, MODEL, shown, simulated, star
 )
 def test_each_block_is_rounded_to_the_nearest_value(wire, error):
     x = np.random.default_rng(0).uniform(-1, 1, 700).astype("f") * np.repeat([0, 1, 64], 256)[:700]
-    codec = dense.Codec(wire)
+    codec = dense.DenseCodec(wire)
     message, size = codec.encode(x), codec.block.itemsize
     blocks = [codec.decode(message[i : i + size]) for i in range(0, message.size, size)]
     for block, start, largest in zip(blocks, (0, 256, 512), (0, 1, 64), strict=True):
@@ -30,7 +30,7 @@ def test_each_block_is_rounded_to_the_nearest_value(wire, error):
 
 
 def test_int2_decodes_as_its_layout_says():
-    codec = dense.Codec("int2")
+    codec = dense.DenseCodec("int2")
     message = np.random.default_rng(0).integers(64, size=3 * 68).astype(np.uint8)
     message.reshape(3, 68)[:, 4:] *= 4 + np.arange(64, dtype=np.uint8) % 3
     expected = []
@@ -44,7 +44,7 @@ def test_int2_decodes_as_its_layout_says():
 @pytest.mark.parametrize("wire", ["int2", "int4", "int8", "bfloat16", "float32"])
 @pytest.mark.parametrize("value", [1.0, np.inf, np.nan])
 def test_a_mean_is_known_to_be_finite_without_decoding_it(wire, value):
-    codec = dense.Codec(wire)
+    codec = dense.DenseCodec(wire)
     messages = [codec.encode(np.float32([*range(300), x])) for x in (0, value)]
     assert dense.Mean(codec, messages, [1, 1]).is_finite == np.isfinite(value)
 

@@ -8,7 +8,7 @@ import pytest
 from jaxdec.errors import ConfigError
 from jaxdec.peers import hub as hubs
 from jaxdec.peers import invitation, server, tasks
-from jaxdec.peers.connection import Connection
+from jaxdec.peers.connection import HubConnection
 from jaxdec.peers.documents import Documents
 from jaxdec.peers.nats_session import NatsDialer
 from jaxdec.peers.options import Options
@@ -44,7 +44,7 @@ class RunningHub(hubs.Hub):
         """Returns the result of the coroutine function `work` on a run's documents."""
 
         async def main():
-            await (connection := Connection(self.dialer(member))).open()
+            await (connection := HubConnection(self.dialer(member))).open()
             try:
                 await (documents := Documents(connection, run)).create()
                 return await work(documents)

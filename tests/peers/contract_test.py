@@ -7,14 +7,14 @@ import pytest
 
 from jaxdec.peers import tasks
 from jaxdec.peers.nats_session import NatsSession
-from jaxdec.peers.session import HubFullError, Stream
+from jaxdec.peers.session import HubFullError, HubStream
 from tests.peers.simulation import clock
 from tests.peers.simulation.memory_hub import Link, MemoryHub
 from tests.support import runs
 
-FILES = Stream("files", ("jaxdec.files.>",), is_bulk=True)
-NOTES = Stream("notes", ("jaxdec.notes.>",))
-BRIEF = Stream("brief", ("jaxdec.brief.>",), lifetime=2.0)
+FILES = HubStream("files", ("jaxdec.files.>",), is_bulk=True)
+NOTES = HubStream("notes", ("jaxdec.notes.>",))
+BRIEF = HubStream("brief", ("jaxdec.brief.>",), lifetime=2.0)
 LIMIT = 2**21
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from jaxdec.errors import ConfigError
 from jaxdec.peers import disk, overview, run_record
-from jaxdec.peers.connection import Connection
+from jaxdec.peers.connection import HubConnection
 from jaxdec.peers.documents import Documents
 from jaxdec.peers.joining import Joiner
 from jaxdec.peers.records import RunId
@@ -318,7 +318,7 @@ async def test_cloned_machines_get_distinct_indices_and_a_crashed_one_gets_its_o
 async def test_older_peers_must_stop_before_their_run_continues(protocol):
     async with World(steps=ENDLESS) as world:
         (machine,) = await started(world, 1)
-        await (connection := Connection(Link(world.hub))).open()
+        await (connection := HubConnection(Link(world.hub))).open()
         documents = Documents(connection, "default")
         old = dataclasses.replace((await documents.leases())[0], name="old", protocol=protocol)
         machine.kill()
@@ -395,7 +395,7 @@ async def test_a_fast_peer_among_slow_ones_is_no_outlier(kind):
 @simulated
 async def test_a_run_is_registered_although_the_hub_loses_its_store_meanwhile(seconds):
     hub = World().hub
-    await (connection := Connection(Link(hub, latency=0.5))).open()  # A call takes a second.
+    await (connection := HubConnection(Link(hub, latency=0.5))).open()  # A call takes a second.
     documents = Documents(connection, "default")
 
     async def lose_store():

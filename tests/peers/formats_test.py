@@ -31,16 +31,16 @@ from jaxdec.peers.messages import Header
 from jaxdec.peers.offers import Offers
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.plan import Plan
-from jaxdec.peers.records import Entry, Lease, MessageError, Record, Stored
+from jaxdec.peers.records import HistoryEntry, MessageError, PeerLease, RunState, Stored
 from jaxdec.peers.work import Account
 from tests.support import runs
 
 fuzzed = settings(max_examples=150, deadline=None, derandomize=True, database=None)
 PEER = "ada.0123abcd"
-ENTRY = Entry(3, 1.5, (0,), ({"loss": 2.0},))
+ENTRY = HistoryEntry(3, 1.5, (0,), ({"loss": 2.0},))
 DOCUMENTS = [
-    Lease(PEER, "a", "b", metrics={"loss": 1.0}),
-    Record(9, 3, 1, -2, 4, PEER, (PEER,), entry=ENTRY, checkpoints=(Stored("a", 1),)),
+    PeerLease(PEER, "a", "b", metrics={"loss": 1.0}),
+    RunState(9, 3, 1, -2, 4, PEER, (PEER,), entry=ENTRY, checkpoints=(Stored("a", 1),)),
 ]
 ARRAYS = [np.float32(2), np.arange(6, dtype="f").reshape(2, 3), np.zeros(0, "f"), np.ones(3, bool)]
 values = st.recursive(
@@ -73,11 +73,11 @@ def test_a_document_of_protocol_1_gets_the_defaults_of_later_fields():
 @fuzzed
 @given(st.binary(max_size=40) | st.sampled_from([b"[" * 10**5, b"1" * 10**5, b"a.b c", b"{}"]))
 def test_arbitrary_bytes_are_refused(content):
-    for parse in (transfers.parse_greeting, lambda x: records.parse(Record, x)):
+    for parse in (transfers.parse_greeting, lambda x: records.parse(RunState, x)):
         with pytest.raises(MessageError):
             parse(content)
     with contextlib.suppress(MessageError):
-        assert messages.Request.parse(content).encode()[3:] == content[3:]
+        assert messages.BytesRequest.parse(content).encode()[3:] == content[3:]
 
 
 @fuzzed
@@ -166,9 +166,9 @@ def test_only_a_slow_uplink_refuses_a_third_reader(was_prompt, is_final, tmp_pat
         (path := tmp_path / str(number)).write_bytes(b"ab")
         offers.offer((False, number), str(path))
         if number in (2, 3) or (number == 1 and was_prompt):
-            offers.read(messages.Request(False, number, 0, 2 if number == 1 else 1))
+            offers.read(messages.BytesRequest(False, number, 0, 2 if number == 1 else 1))
     offers.is_final = is_final
-    reply = asyncio.run(offers.answer(messages.Request(False, 4, 0, 1)))
+    reply = asyncio.run(offers.answer(messages.BytesRequest(False, 4, 0, 1)))
     assert reply == (messages.Reply.DATA if was_prompt or is_final else messages.Reply.BUSY)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["2", "3", "4"]
 
@@ -217,7 +217,7 @@ def test_only_repeatedly_late_models_are_awaited_and_late_ones_weigh_less(tmp_pa
     )
 
     def waits(round_, partner, is_in_time):
-        record = records.Record(100, 0, 1, 0, round_, "a", ("a", partner))
+        record = records.RunState(100, 0, 1, 0, round_, "a", ("a", partner))
         exchanges.apply(record, 10 * round_)
         exchanges.start(record, 10 * round_, patience=1)
         assert not exchanges.holds_up(10 * round_ + 4)
@@ -239,7 +239,7 @@ def test_one_slow_partner_does_not_keep_a_peer_from_the_others(tmp_path):
         fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake, outliers.Sizes(), Account(2)
     )
     for round_, partner in enumerate(["slow", "slow", "b"], 2):
-        record = records.Record(100, 0, 1, 0, round_, "a", ("a", partner))
+        record = records.RunState(100, 0, 1, 0, round_, "a", ("a", partner))
         exchanges.apply(record, 10 * round_)
         exchanges.start(record, 10 * round_, patience=1)
     assert fake.partners == ["slow", "b"]
@@ -272,7 +272,7 @@ def test_an_outer_step_waits_briefly_for_a_model_that_is_nearly_there(
     exchanges = GossipAveraging(
         fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake, outliers.Sizes(), Account(2)
     )
-    exchanges.start(record := Record(100, 0, 1, 0, 2, "a", ("a", "b")), 10, patience=9)
+    exchanges.start(record := RunState(100, 0, 1, 0, 2, "a", ("a", "b")), 10, patience=9)
     clock.now = 2
     download.is_ready(messages.Reply.DATA)
     clock.now, download.received = 6, received
@@ -281,7 +281,7 @@ def test_an_outer_step_waits_briefly_for_a_model_that_is_nearly_there(
 
 
 def test_a_peer_that_has_missed_rounds_waits_for_its_partner_before_it_trains(tmp_path):
-    fake, record = _Partners(tmp_path), Record(100, 0, 1, 0, 9, "b", ("b",))
+    fake, record = _Partners(tmp_path), RunState(100, 0, 1, 0, 9, "b", ("b",))
     exchanges = GossipAveraging(
         fake, Plan(100, 4, 1, lengths=(10,), delay=5), fake, fake, outliers.Sizes(), Account(2)
     )
@@ -299,7 +299,7 @@ def test_all_fragments_catch_up_if_each_fetch_lasts_longer_than_a_round(tmp_path
         fake, Plan(100, 4, 1, lengths=(5, 5), delay=2), fake, fake, outliers.Sizes(), Account(2)
     )
     for round_ in range(10, 16):
-        earlier, record = len(fake.fetches), Record(100, 0, 1, 0, round_, "b", ("b",))
+        earlier, record = len(fake.fetches), RunState(100, 0, 1, 0, round_, "b", ("b",))
         exchanges.prepare(record, missed=3 * (round_ == 10), taken=0)
         exchanges.start(record, 0, patience=1)
         for index in range(earlier):
@@ -327,7 +327,7 @@ def test_the_final_average_leaves_out_a_model_that_comes_much_later():
 
     link = mock.Mock(fetch=lambda peer, *_: Arriving(arrivals[peer]), peer=mock.Mock(id="a"))
     link.peer.now = lambda: link.wait.call_count
-    record = Record(9, 9, 1, 0, 4, "a", ("a", *arrivals), is_last=True)
+    record = RunState(9, 9, 1, 0, 4, "a", ("a", *arrivals), is_last=True)
     (mean,), used = final_model.mean(
         link, record, [np.ones(1)], 1, 0, final_model.Statistics(0, {}, set())
     )
@@ -343,7 +343,7 @@ def test_batch_statistics_are_weighted_and_checked(unchecked, expected):
         return mock.Mock(read=lambda: (Header(0), [np.full(1, 4.0), np.full(1, found[peer])]))
 
     link = mock.Mock(fetch=fetch, peer=mock.Mock(id="a", now=lambda: 0))
-    record = Record(9, 9, 1, 0, 4, "a", ("a", *found), is_last=True)
+    record = RunState(9, 9, 1, 0, 4, "a", ("a", *found), is_last=True)
     rule = final_model.Statistics(1, {"a": 1, "b": 3, "c": 4}, unchecked)
     mean, _ = final_model.mean(link, record, [np.ones(1), np.ones(1)], 1, 0, rule)
     np.testing.assert_allclose(mean, [[3.0], [expected]])

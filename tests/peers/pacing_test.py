@@ -10,13 +10,13 @@ from jaxdec.algorithms import outer_rates
 from jaxdec.config import automatic
 from jaxdec.errors import ConfigError
 from jaxdec.peers import pacing
-from jaxdec.peers.dense import Codec
+from jaxdec.peers.dense import DenseCodec
 from jaxdec.peers.records import Speed
 from tests.peers.simulation.world import World
 from tests.support import runs
 from tests.support.simulated_peers import ENDLESS, MODEL, kinds, simulated, step_of
 
-WORK = pacing.Work("exact", peers=8, steps=10**5, size=10**6, shares=(1, 0.5, 0.4))
+WORK = pacing.Workload("exact", peers=8, steps=10**5, size=10**6, shares=(1, 0.5, 0.4))
 SPEED = Speed(1.0, 0.01, uplink=1e5, downlink=5e5, round_trip=0.1)
 
 
@@ -65,7 +65,7 @@ async def test_a_peer_that_hangs_does_not_hold_up_the_choice():
 async def test_the_delay_covers_the_work_beside_the_steps():
     """Encoding a fragment and preparing its outer step take three steps each."""
     link = dict(rate=100 * MODEL, latency=0.01, host_seconds=3.0)
-    work = pacing.Work("exact", 5, ENDLESS, MODEL, shares=(1, 0.5))
+    work = pacing.Workload("exact", 5, ENDLESS, MODEL, shares=(1, 0.5))
     speed = Speed(1.0, 0.0, link["rate"], 5 * link["rate"], 0.02, background_seconds=12.0)
     every, delay, *_ = pacing.choose(work, speed, fragments=2)
     assert (every, delay) == (15, 7)
@@ -75,7 +75,9 @@ async def test_the_delay_covers_the_work_beside_the_steps():
 
 def test_a_billion_parameters_need_few_local_steps_on_a_home_link():
     count = 1_100_000_000
-    work = pacing.Work("exact", 8, 10**5, Codec("int2").size(count), [1 / n for n in range(1, 9)])
+    work = pacing.Workload(
+        "exact", 8, 10**5, DenseCodec("int2").size(count), [1 / n for n in range(1, 9)]
+    )
     blocked, background = pacing.host_seconds("exact", count)
     pace = pacing.choose(work, Speed(6.0, blocked, 2.5e6, 12.5e6, 0.05, background))
     assert pace.local_steps <= 32

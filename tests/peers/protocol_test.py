@@ -181,7 +181,7 @@ def test_a_final_model_of_many_chunks_arrives_intact(hub):
 @pytest.mark.in_ci
 def test_revoking_closes_the_hub_and_the_direct_path(hub):
     hub.invite("ada")
-    identity = certificates.Identity()
+    identity = certificates.KeyAndCertificate()
 
     async def answer(server, peer, signer):
         host, port = invitation.split_address("", server.address)
@@ -189,7 +189,7 @@ def test_revoking_closes_the_hub_and_the_direct_path(hub):
         reader, writer = await asyncio.open_connection(host, port, ssl=context)
         signature = signer.sign(transfers._challenge(server.peer)).hex()
         writer.write(f"{peer} {signature}".encode().ljust(256))
-        writer.write(messages.Request(False, 1, 0, 1).encode())
+        writer.write(messages.BytesRequest(False, 1, 0, 1).encode())
         try:
             return await reader.read(1)
         except ConnectionError:
@@ -203,7 +203,7 @@ def test_revoking_closes_the_hub_and_the_direct_path(hub):
         assert await answer(server, own.peer, identity) == b""
         await documents.renew(own)
         assert await answer(server, own.peer, identity) == messages.Reply.NOT_YET
-        assert await answer(server, own.peer, certificates.Identity()) == b""
+        assert await answer(server, own.peer, certificates.KeyAndCertificate()) == b""
         assert runs.call("hub", f"--store={hub.folder}", "--revoke=ada").returncode == 0
         with pytest.raises(ConfigError, match="refuses the invitation of 'ada'"):
             await asyncio.wait_for(documents.connection.keep(), runs.HANGS)
@@ -230,7 +230,7 @@ def test_a_hub_admits_only_its_members_and_is_recognized(hub):
 
     found = invitation.read(hub.options().hub, "")
     with pytest.raises(PeerTimeoutError, match="certificate"):
-        connect(found, certificate=certificates.Identity().certificate)
+        connect(found, certificate=certificates.KeyAndCertificate().certificate)
     with pytest.raises(ConfigError, match="refuses the invitation") as raised:
         connect(found, password="mistaken")
     assert "mistaken" not in str(raised.value)

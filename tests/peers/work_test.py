@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from jaxdec.peers import disk, member, tallied_averaging, tallies
-from jaxdec.peers.connection import Connection
+from jaxdec.peers.connection import HubConnection
 from jaxdec.peers.documents import Documents
-from jaxdec.peers.tallies import Closing, Mark, Sharing
+from jaxdec.peers.tallies import Closing, Sharing, UpdateDeclaration
 from jaxdec.peers.update_log import UpdateLog
 from jaxdec.peers.update_store import UpdateStore
 from jaxdec.peers.work import Account
@@ -140,7 +140,7 @@ async def test_a_replay_gives_the_anchor_with_late_updates_in_slices():
 def test_stale_updates_weigh_less_and_stay_within_their_share():
     def weights(stale_share, **since):
         job = Sharing(1, 21, 2, 5, 0, 8, "", Closing(1.0), stale_share=stale_share)
-        marks = {x: Mark("", 1.0, 1.0, 8, origin=21, since=since[x]) for x in since}
+        marks = {x: UpdateDeclaration("", 1.0, 1.0, 8, origin=21, since=since[x]) for x in since}
         return tallies.tally_of(job, marks, None).weights
 
     assert weights(1, a=19, b=17, c=13) == (8, 6, 5)
@@ -295,10 +295,10 @@ async def test_a_gossiping_peer_that_misses_rounds_in_every_step_still_saves_che
 @simulated
 async def test_a_last_update_replaces_the_late_one_that_its_peer_has_taken_back(digests):
     """The hub lists marks in the order of their digests. A peer waits until its own is listed."""
-    await (connection := Connection(Link(World().hub))).open()
+    await (connection := HubConnection(Link(World().hub))).open()
     await (documents := Documents(connection, "default")).create()
     store = UpdateStore(documents)
-    late, last = (Mark(x, 1.0, 1.0, 1.0, i, i) for i, x in enumerate(digests, start=4))
+    late, last = (UpdateDeclaration(x, 1.0, 1.0, 1.0, i, i) for i, x in enumerate(digests, start=4))
     for mark in (late, last):
         await store.mark("1-5", "member.0123abcd", mark)
     assert (await store.listed("1-5")).marks == {"member.0123abcd": last}

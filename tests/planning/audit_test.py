@@ -18,7 +18,7 @@ from jaxdec.config import communication
 from jaxdec.config.settings import resolve
 from jaxdec.errors import ConfigError
 from jaxdec.planning.audit import audit, memory, report, targets
-from jaxdec.planning.audit.schedule import Operation, Schedule, Transfer, predict, read
+from jaxdec.planning.audit.schedule import Collective, Operation, Schedule, predict, read
 from jaxdec.run.build import build
 from jaxdec.tools import command
 from jaxdec.xla import compiler, hlo
@@ -28,7 +28,7 @@ CHIP = targets.Chip(flops=100.0, memory_rate=1e3, link_rate=1e9, network_rate=10
 
 
 def test_a_gpus_module_is_read():
-    module = hlo.Module(GPU)
+    module = hlo.HloModule(GPU)
     scheduled = list(module.scheduled())
     flops = {each.name: module.flops(name, each) for name, each in scheduled}
     assert flops["gemm"] == 2 * 4 * 4 * 8
@@ -43,7 +43,7 @@ def test_a_gpus_module_is_read():
 
 
 def test_a_tpus_convolutions_are_counted_without_padding():
-    module = hlo.Module(TPU)
+    module = hlo.HloModule(TPU)
     found = {each.name: module.flops(name, each) for name, each in module.scheduled()}
     assert found["batched"] == 2 * 8 * 1024 * 512 * 64
     rows, columns = 2 + 3 + 3 + 3 + 2, 2 + 3 + 3 + 3 + 2
@@ -51,7 +51,7 @@ def test_a_tpus_convolutions_are_counted_without_padding():
 
 
 def test_tpu_trip_counts_come_from_the_loop_condition():
-    module = hlo.Module(TPU_LOOP)
+    module = hlo.HloModule(TPU_LOOP)
     *_, (name, loop) = module.scheduled()
     assert module.trips(loop) == 3
     assert module.flops(name, loop) == 3 * 2 * 4**3
@@ -64,7 +64,7 @@ def test_a_loops_operations_take_their_time_one_after_another():
     text = TPU_LOOP.replace(
         last, f"%sum = f32[4,4]{{1,0:T(4,128)}} add(%xx, %x)\n  {last.replace('%xx', '%sum')}"
     )
-    schedule = read(hlo.Module(text), nodes.make_mesh(node=1), hosts=[0])
+    schedule = read(hlo.HloModule(text), nodes.make_mesh(node=1), hosts=[0])
     assert predict(schedule, CHIP).step_s == pytest.approx(3 * (1.28 + 0.192))
 
 
@@ -74,7 +74,7 @@ def test_cudnn_backward_convolutions_have_the_forward_flops():
         "  ROOT %g = (f32[3,3,3,7]{3,2,1,0}, u8[0]{0}) custom-call(%x, %y), window={size=3x3 "
         'pad=1_1x1_1}, dim_labels=b01f_01io->b01f, custom_call_target="__cudnn$convBackwardFilter"'
     )
-    module = hlo.Module(
+    module = hlo.HloModule(
         f"HloModule m, is_scheduled=true\n\nENTRY %main (x: f32[]) -> f32[] {{\n  {line}\n}}"
     )
     found = sum(module.flops(name, each) for name, each in module.scheduled())
@@ -82,7 +82,7 @@ def test_cudnn_backward_convolutions_have_the_forward_flops():
 
 
 def test_a_fusion_reads_only_its_slices():
-    module = hlo.Module("""HloModule m, is_scheduled=true
+    module = hlo.HloModule("""HloModule m, is_scheduled=true
 
 %taken (p: f32[100], q: f32[10], i: s32[]) -> f32[10] {
   %q = f32[10]{0} parameter(1)
@@ -107,7 +107,7 @@ ENTRY %main (x: f32[100], y: f32[10], k: s32[]) -> f32[10] {
 
 def test_in_place_updates_write_only_the_update():
     """TPUs pack a model this way, leaf by leaf into a flat array."""
-    module = hlo.Module("""HloModule m, is_scheduled=true
+    module = hlo.HloModule("""HloModule m, is_scheduled=true
 
 %packs (p: f32[100], q: f32[2,5], r: f32[7]) -> (f32[100], f32[7]) {
   %p = f32[100]{0} parameter(0)
@@ -155,11 +155,11 @@ ENTRY %main (x: f32[100], y: f32[2,5], z: f32[7], k: s32[]) -> f32[100] {
 
 def test_unscheduled_modules_are_rejected():
     with pytest.raises(ValueError, match="not the text of a scheduled module: 'HloModule x'"):
-        hlo.Module("HloModule x\n")
+        hlo.HloModule("HloModule x\n")
 
 
 def test_a_schedule_is_read():
-    schedule = read(hlo.Module(GPU), nodes.make_mesh(node=2, model=2), hosts=[0, 0, 1, 1])
+    schedule = read(hlo.HloModule(GPU), nodes.make_mesh(node=2, model=2), hosts=[0, 0, 1, 1])
     permute, *reduces = schedule.transfers
     assert (permute.kind, permute.axes, permute.bytes) == ("collective-permute", ("node",), 148)
     assert (permute.device_bytes, permute.host_bytes) == (148, 2 * 148)
@@ -174,7 +174,7 @@ def test_a_schedule_is_read():
 
 
 def _transfer(start, done, host_bytes=20.0, axes=("node",)):
-    return Transfer("collective-permute", axes, 20, 20.0, host_bytes, start, done)
+    return Collective("collective-permute", axes, 20, 20.0, host_bytes, start, done)
 
 
 @pytest.mark.parametrize(
@@ -236,7 +236,7 @@ def test_every_form_of_replica_groups_is_read(text, groups):
 
 
 def test_an_asynchronous_fusion_costs_only_the_slice_that_it_reads():
-    module = hlo.Module("""HloModule m, is_scheduled=true
+    module = hlo.HloModule("""HloModule m, is_scheduled=true
 %row (p: f32[9,2]) -> f32[1,2] {
   %p = f32[9,2] parameter(0)
   ROOT %s = f32[1,2] slice(%p), slice={[0:1], [0:2]}
@@ -318,7 +318,7 @@ def test_a_step_computes_at_45_percent_of_the_peak_or_at_its_roofline():
     ("kind", "sent"), [("all-reduce", 56), ("reduce-scatter", 28), ("all-gather", 224)]
 )
 def test_a_ring_has_a_step_for_each_device_of_each_host(kind, sent):
-    module = hlo.Module(f"""HloModule m, is_scheduled=true
+    module = hlo.HloModule(f"""HloModule m, is_scheduled=true
 ENTRY %main (x: f32[8]) -> f32[8] {{
   %x = f32[8] parameter(0)
   ROOT %y = f32[8] {kind}(%x), replica_groups={{}}

@@ -148,7 +148,7 @@ def test_the_plan_for_home_gpus(changes, local_steps, gigabytes, tmp_path):
 
 
 def test_peers_wait_for_an_exchange_that_outlasts_its_delay_or_its_round():
-    work = pacing.Work("gossip", peers=2, steps=100, size=4 * 10**9, shares=(1, 0.5))
+    work = pacing.Workload("gossip", peers=2, steps=100, size=4 * 10**9, shares=(1, 0.5))
     speed = Speed(1.0, 0.0, uplink=1e9, downlink=1e18)
 
     def seconds(*sync):

@@ -13,7 +13,7 @@ from jaxdec.config import variants
 from jaxdec.planning import token_cost
 from jaxdec.planning.audit import audit, targets
 from jaxdec.planning.runtime import options, report
-from jaxdec.planning.runtime.profile import Model, Profile
+from jaxdec.planning.runtime.profile import ModelProfile, Profile
 from jaxdec.runtime_model.compute import Compute
 from jaxdec.runtime_model.model import step_seconds
 from jaxdec.runtime_model.network import Everyone, Link
@@ -39,7 +39,7 @@ def config_of(fields):
 
 def profile_of(devices, **fields):
     fields = {"engine": "spmd", "inside": Link(1e11), "between": Link(1e6)} | fields
-    model = Model("mlp", BYTES, buckets=4)
+    model = ModelProfile("mlp", BYTES, buckets=4)
     return Profile("hosts", model=model, compute=Compute(0.3), devices=devices, **fields)
 
 
@@ -214,7 +214,7 @@ def test_a_graph_that_hardly_mixes_has_no_known_cost(graph):
 )
 def test_embeddings_and_scanned_layers_are_summed_last(shapes, first):
     params = {name: jax.ShapeDtypeStruct(x, "float32") for name, x in shapes.items()}
-    profile = dataclasses.replace(profile_of(1), model=Model("own", 80e6))
+    profile = dataclasses.replace(profile_of(1), model=ModelProfile("own", 80e6))
     assert options._sent_at(params, profile, 1)[0] == pytest.approx(first)
 
 
@@ -253,7 +253,7 @@ def test_plan_and_audit_agree_on_a_measured_compute_time(tmp_path):
 def test_a_target_gives_the_plan_of_its_profile_and_the_header_has_its_rate(tmp_path):
     flags = "--config=quickstart", "--config.model.hidden=(256,)", "--compute_seconds=0.3"
     profile = profile_of(2, between=Link(1e9, 1e-5), inside=Link(300e9, 1e-5))
-    dataclasses.replace(profile, model=Model("mlp", BYTES)).save(tmp_path / "profile")
+    dataclasses.replace(profile, model=ModelProfile("mlp", BYTES)).save(tmp_path / "profile")
     said, plans = [], []
     for cluster in (["--target=cuda:a100:2x2"], [f"--profile={tmp_path}/profile", "--nodes=4"]):
         done = runs.call("plan", *flags, *cluster, "--link=1Mbit/s", f"--json={tmp_path}/plan")

@@ -28,7 +28,7 @@ from jaxdec.planning.runtime.profile import load
 from jaxdec.run.train_step import TrainStep
 from jaxdec.runtime_model.compute import DISTRIBUTIONS, Compute
 from jaxdec.runtime_model.model import OVERLAPS, Work, ends, step_seconds
-from jaxdec.runtime_model.network import Link, Network, Round
+from jaxdec.runtime_model.network import Link, Network, NetworkRound
 from jaxdec.tools import calibrate
 from tests import ROOT
 from tests.references.step_time import least_seconds, slowest_seconds
@@ -202,8 +202,12 @@ def test_hierarchical_gossip_sends_one_model_per_host():
     network = Network(Link(100.0), inside, devices=4)
     hosts = topologies.hierarchical(topologies.one_peer_exponential(2), 4)
     flat = topologies.one_peer_exponential(8)
-    assert Round(hosts, 0, network, 50.0).bytes_sent == 50.0
-    assert [Round(flat, phase, network, 50.0).bytes_sent for phase in range(3)] == [50, 100, 200]
+    assert NetworkRound(hosts, 0, network, 50.0).bytes_sent == 50.0
+    assert [NetworkRound(flat, phase, network, 50.0).bytes_sent for phase in range(3)] == [
+        50,
+        100,
+        200,
+    ]
     work = Work(Compute(0.1), 50.0)
     seconds = [
         step_seconds(work, network, graph, "step", steps=60, draws=1).item()
@@ -225,7 +229,7 @@ def test_all_reduces_by_hand():
 
 def test_messages_queue_at_the_centre_of_a_star():
     star, network = topologies.star(5), Network(Link(100.0))
-    arrived = Round(star, 0, network, 100.0).transfer(np.zeros((5, 1)), {})
+    arrived = NetworkRound(star, 0, network, 100.0).transfer(np.zeros((5, 1)), {})
     np.testing.assert_allclose(arrived.ravel(), 4.0)
 
 

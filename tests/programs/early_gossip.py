@@ -53,11 +53,11 @@ def trained(nodes, algorithm=None, **fields):
 
 def compare(case, nodes):
     fields, expected = CASES[case]
-    barrier = jaxpr_edit.Evaluation.barrier
+    barrier = jaxpr_edit.OrderedInterpreter.barrier
     with (
         mock.patch.object(compiler, "SMALLEST", 100),  # The model is sent like a large one.
         mock.patch.object(
-            jaxpr_edit.Evaluation, "barrier", autospec=True, side_effect=barrier
+            jaxpr_edit.OrderedInterpreter, "barrier", autospec=True, side_effect=barrier
         ) as spy,
     ):
         plain = trained(nodes, disable_passes="overlap", **fields)

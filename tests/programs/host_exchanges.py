@@ -8,8 +8,8 @@ import numpy as np
 
 from jaxdec import topology
 from jaxdec.distributed import world
-from jaxdec.engines.host.exchange import Exchange
-from jaxdec.engines.host.rounds import Rounds
+from jaxdec.engines.host.exchange import BackgroundExchange
+from jaxdec.engines.host.rounds import NeighbourTable
 
 SIZES, STEPS = (100_003, 2, 40_000), 7  # floats
 
@@ -26,10 +26,10 @@ def sent(node, step):
 
 def main():
     with world.connect(os.environ) as found:
-        rounds = Rounds(graph(found.size), found.rank)
+        rounds = NeighbourTable(graph(found.size), found.rank)
         like = [np.empty(size, np.float32) for size in SIZES]
         heard = {}
-        with Exchange(found, rounds, like, STEPS) as exchange:
+        with BackgroundExchange(found, rounds, like, STEPS) as exchange:
             for step in range(STEPS):
                 messages = enumerate(sent(found.rank, step))
                 arrived = [exchange.start(step, number, each) for number, each in messages]

@@ -12,8 +12,8 @@ from jax import lax
 
 from jaxdec import Gossip, algorithms, topology
 from jaxdec.distributed.world import connect
-from jaxdec.engines.host.exchange import Exchange
-from jaxdec.engines.host.rounds import Rounds
+from jaxdec.engines.host.exchange import BackgroundExchange
+from jaxdec.engines.host.rounds import NeighbourTable
 from jaxdec.engines.host.stages import StagedProgram
 from jaxdec.errors import ConfigError
 
@@ -77,7 +77,7 @@ def check_sliced_means(exchange):
 
 if __name__ == "__main__":
     with connect(os.environ) as world:
-        with Exchange(world, Rounds(STAR.topology, world.rank), (), 0) as opened:
+        with BackgroundExchange(world, NeighbourTable(STAR.topology, world.rank), (), 0) as opened:
             check_algorithms(opened)
             check_sliced_means(opened)
             with pytest.raises(ConfigError, match="cannot communicate through scan"):

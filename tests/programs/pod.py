@@ -36,7 +36,7 @@ EVENTS = {
     "interrupt": lambda: os.kill(os.getpid(), signal.SIGINT),
     "late": lambda: time.sleep(50),
     "cut": cut,
-    "freeze": lambda: setattr(divergence.Failures, "conclude", freeze),
+    "freeze": lambda: setattr(divergence.DivergenceTracker, "conclude", freeze),
 }
 
 

@@ -159,14 +159,14 @@ def continued():
 
 def filled():
     """Fills the first host's disk just before a save."""
-    save = first_host.Writer.save
+    save = first_host.FirstHostCheckpoints.save
 
     def fill_and_save(*arguments):
         with contextlib.suppress(OSError):
             pathlib.Path("small/filler").write_bytes(bytes(2**21))
         save(*arguments)
 
-    first_host.Writer.save = fill_and_save
+    first_host.FirstHostCheckpoints.save = fill_and_save
     fit("small/run")
 
 

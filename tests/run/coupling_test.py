@@ -14,7 +14,7 @@ import jaxdec
 from jaxdec.config.completion import changed, completed
 from jaxdec.run.build import build
 from jaxdec.run.evaluation import eval_batches
-from jaxdec.run.tasks.tracing import objective
+from jaxdec.run.tasks.tracing import make_objective
 from jaxdec.trainer import arguments
 from tests.support.seeds import first_seed
 
@@ -69,8 +69,8 @@ def plain_loop(metric, data, rows):
 
 @pytest.mark.parametrize("name", COUPLED | SEPARABLE)
 def test_tracing_finds_the_losses_that_couple_examples(name):
-    made = objective(W, loss_of((COUPLED | SEPARABLE)[name]), DATA)
-    assert (eval_batches.coupled(made, DATA) is not None) == (name in COUPLED)
+    made = make_objective(W, loss_of((COUPLED | SEPARABLE)[name]), DATA)
+    assert (eval_batches.coupled_batches(made, DATA) is not None) == (name in COUPLED)
 
 
 @pytest.mark.slow
@@ -79,7 +79,7 @@ def test_tracing_finds_the_losses_that_couple_examples(name):
 def test_the_built_in_tasks_keep_their_small_test_batches(name):
     config = completed(importlib.import_module(f"configs.{name}").get_config())
     run = build(changed(config, lift="simulate"), abstract=True)
-    assert eval_batches.coupled(run.program.objective, run.program.batches[-1]) is None
+    assert eval_batches.coupled_batches(run.program.objective, run.program.batches[-1]) is None
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ def test_a_node_sends_its_model_once(sizes, test, monkeypatch):
 
     def counting(jitted, mesh):
         def call(*args):
-            module = hlo.Module(jitted.lower(*args).compile().as_text())
+            module = hlo.HloModule(jitted.lower(*args).compile().as_text())
             sent.append(traffic._between_nodes(module, mesh)[1].total() * mesh.size / 2)
             return jitted(*args)
 

@@ -17,7 +17,7 @@ from jaxdec.run import device_memory
 from jaxdec.run.build import build
 from jaxdec.run.program import Program
 from jaxdec.xla import cache, memory
-from jaxdec.xla.dispatch import Lifted
+from jaxdec.xla.dispatch import PhasedJit
 from tests.support.card import Card
 
 X = np.random.default_rng(0).normal(size=(64, 256)).astype(np.float32)
@@ -114,8 +114,8 @@ def test_the_first_process_compiles_the_step_for_every_batch_shape(monkeypatch):
     monkeypatch.setattr(cache, "is_shared", lambda: True)
     monkeypatch.setattr(Program, "lower_packed", lambda _, phase, shape: (phase, shape))
     monkeypatch.setattr(device_memory, "_compile_once", lowered.extend)
-    monkeypatch.setattr(Lifted, "peak_memory", lambda *_, phase: 0)
-    device_memory.of_steps(run.program, [0, 1])
+    monkeypatch.setattr(PhasedJit, "peak_memory", lambda *_, phase: 0)
+    device_memory.largest_step_bytes(run.program, [0, 1])
     assert run.program.batch_shapes > 1
     assert lowered == [(phase, i) for phase in (0, 1) for i in range(run.program.batch_shapes)]
 

@@ -25,14 +25,14 @@ STEPS = 5
 @pytest.fixture
 def choices(monkeypatch):
     """Lists the nodes per host that each run chooses."""
-    found, choose = [], hierarchy.chosen
+    found, choose = [], hierarchy.choose_settings
 
     def recorded(*args):
         settings = choose(*args)
         found.append(settings.mesh.local)
         return settings
 
-    monkeypatch.setattr(hierarchy, "chosen", recorded)
+    monkeypatch.setattr(hierarchy, "choose_settings", recorded)
     return found
 
 

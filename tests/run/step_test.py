@@ -10,7 +10,7 @@ from flax import nnx
 import jaxdec
 from jaxdec.models.gpt import Gpt
 from jaxdec.run.gradient import make_gradient
-from jaxdec.run.tasks.tracing import objective
+from jaxdec.run.tasks.tracing import make_objective
 
 
 @pytest.mark.slow
@@ -22,7 +22,7 @@ def test_overlapped_gossip_does_not_change_the_gradient(accumulate):
     gpt = Gpt((6,), 11, layers=1, heads=4, width=16, dtype="bfloat16", rngs=nnx.Rngs(0))
     tokens = np.random.default_rng(0).integers(-1, 11, (8, 6)).astype(np.int32)
     batch = {"inputs": np.maximum(tokens, 0), "labels": tokens}
-    made = objective(gpt, jaxdec.make_loss(0.1), batch)
+    made = make_objective(gpt, jaxdec.make_loss(0.1), batch)
     model = made.pure
     given = model.params, model.statistics, model.frozen, batch, jax.random.key(0)
 
@@ -49,7 +49,7 @@ def test_small_gradients_of_bfloat16_parameters_add_up(mixes):
         return (model["w"] * batch).mean()
 
     batch = jnp.ones(512, jnp.bfloat16)
-    made = objective({"w": jnp.ones((), jnp.bfloat16)}, loss, batch)
+    made = make_objective({"w": jnp.ones((), jnp.bfloat16)}, loss, batch)
     gradient = make_gradient(made, accumulate=512)
     given = made.pure.params, made.pure.statistics, made.pure.frozen, batch, jax.random.key(0)
     (_, grads), _, _ = jax.jit(lambda *given: gradient(*given, _unmixed if mixes else None))(*given)

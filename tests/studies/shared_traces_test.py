@@ -44,8 +44,8 @@ def test_a_model_is_traced_once_for_each_value_that_its_task_reads(
     statement, target, traces, tmp_path, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)
-    calls, trace = [], build.objective
-    monkeypatch.setattr(build, "objective", lambda *x, **y: calls.append(x) or trace(*x, **y))
+    calls, trace = [], build.make_objective
+    monkeypatch.setattr(build, "make_objective", lambda *x, **y: calls.append(x) or trace(*x, **y))
     pathlib.Path("mine.py").write_text(CONFIG.format(statement=statement, target=target))
     assert runs.call("sweep", "--config=mine.py", "--workdir=w").returncode == 0
     found = rows.read(pathlib.Path("w")).values()

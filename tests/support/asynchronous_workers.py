@@ -12,7 +12,7 @@ import jaxdec
 from jaxdec.engines.asynchronous import shardings, thread_endpoint
 from jaxdec.engines.asynchronous.averaging import PLAIN
 from jaxdec.engines.asynchronous.group import Group
-from jaxdec.engines.asynchronous.replica import Model, Replica
+from jaxdec.engines.asynchronous.replica import NodeModel, Replica
 from jaxdec.engines.asynchronous.worker import Cuts, Worker
 from jaxdec.topology import pairs as graph
 
@@ -52,7 +52,7 @@ def batch_of(worker, index):
 def make_replicas(count, tx, mode="delta", pairing=PLAIN):
     """Returns replicas that are committed to one device, as in a run, to avoid recompilation."""
     update, (place, *_) = make_update(tx), shardings.worker_shardings(jax.devices())
-    models = [Model(initial_params(i), tx.init(initial_params(i)), ()) for i in range(count)]
+    models = [NodeModel(initial_params(i), tx.init(initial_params(i)), ()) for i in range(count)]
     return [
         Replica(jax.device_put(model, place), update, mode, pairing=pairing) for model in models
     ]

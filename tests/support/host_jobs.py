@@ -7,7 +7,7 @@ import sys
 import numpy as np
 import pytest
 
-from jaxdec.engines.host.rounds import Rounds
+from jaxdec.engines.host.rounds import NeighbourTable
 from tests.programs import host_exchanges
 from tests.support import runs
 from tests.support.mpi_jobs import MPIRUN, OPTIONS, TOLERANT
@@ -65,5 +65,5 @@ def check_buckets(tmp_path, start):
                     np.testing.assert_array_equal(found[node], found[0])
                     np.testing.assert_allclose(found[node][0], messages.sum(axis=0), atol=1e-6)
                 else:
-                    sources = [route.source for route in Rounds(graph, node).routes(step)]
+                    sources = [route.source for route in NeighbourTable(graph, node).routes(step)]
                     np.testing.assert_array_equal(found[node], messages[sources])

@@ -8,7 +8,7 @@ import numpy as np
 from jaxdec.peers.messenger import LeavingError
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.plan import Plan
-from jaxdec.peers.rounds import Rounds
+from jaxdec.peers.rounds import PeerLoop
 from tests.support import runs
 
 PLAN = Plan(steps=100, nodes=3, node_batch_size=1, lengths=(5,), delay=2, checkpoint_every=20)
@@ -27,7 +27,7 @@ class Toy(threading.Thread):
     def run(self):
         try:
             with Peer(self.options) as self.peer:
-                rounds = Rounds(self.peer, self.plan, self, self)
+                rounds = PeerLoop(self.peer, self.plan, self, self)
                 try:
                     self.outcome = rounds.run()
                 except LeavingError as error:

@@ -218,7 +218,7 @@ def _slurm_file(engine, folder, **variables):
         python='case $3 in launch) cat "$JOB_FILE" ;; *) echo a ;; esac',  # It starts faster.
     )
     job = folder / "job.sbatch"
-    job.write_text(job_files.render_shaped("slurm", job_files.Shape(2, 4, 4, engine), ["train"]))
+    job.write_text(job_files.render_shaped("slurm", job_files.JobShape(2, 4, 4, engine), ["train"]))
     env = {"PATH": path, "SLURM_NTASKS_PER_NODE": "4", "SLURM_NTASKS": "2", "SLURM_JOB_ID": "7"}
     env |= {"SLURMD_NODENAME": "a", "JAXDEC_HUB": "hub", "JOB_FILE": LAUNCH / "mpirun.sh"}
     options = dict(cwd=folder, capture_output=True, text=True, timeout=runs.HANGS)

@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 
 import jaxdec
-from jaxdec.engines.asynchronous.replica import Model, Replica
+from jaxdec.engines.asynchronous.replica import NodeModel, Replica
 from jaxdec.engines.simulator.ad_psgd import AdPsgd, Cluster, TimingOnlyReplica, no_gradient
 from jaxdec.engines.simulator.baselines import ParameterServer, allreduce_ends, dpsgd_ends
 from jaxdec.engines.simulator.check import resolved
 from jaxdec.engines.simulator.clock import PRESETS, Clock, GradientTimes, NicQueues
-from jaxdec.engines.simulator.statistics import Throughput, gap, mixing, odds
+from jaxdec.engines.simulator.statistics import GradientStatistics, gap, mixing, odds
 from jaxdec.engines.simulator.timing import timed
 from jaxdec.errors import ConfigError, TrainingDivergedError
 from jaxdec.runtime_model.compute import Compute
@@ -57,7 +57,7 @@ def _pairs(topology):
 
 
 def _measured(course, n):
-    throughput = Throughput(n)
+    throughput = GradientStatistics(n)
     for applied in course:
         throughput.add(applied)
     return throughput.summary()
@@ -68,7 +68,7 @@ def _descent(X, A, B, mode="delta"):
 
     def replica(x):
         update = jax.jit(lambda grads, opt_state, params, step: (params - RATE * grads, opt_state))
-        return Replica(Model(jnp.asarray(x), (), ()), update, mode)
+        return Replica(NodeModel(jnp.asarray(x), (), ()), update, mode)
 
     def gradient(worker, model, number):
         del number

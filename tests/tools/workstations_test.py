@@ -110,7 +110,7 @@ def test_another_device_replaces_the_compute_time_and_the_link(device, peak):
 
 
 def test_the_verdict_says_where_it_holds_the_cost_in_tokens_constant():
-    methods = [verdict.Method("gossip", 1.0, 1.2, ())]
+    methods = [verdict.TrainingMethod("gossip", 1.0, 1.2, ())]
     assert "one seed" not in verdict.text(methods, 16)
     assert "one seed" in verdict.text(methods, 17)
     assert "flatters" not in verdict.text(methods, 64)

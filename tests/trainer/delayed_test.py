@@ -164,7 +164,7 @@ def test_the_check_of_memory_counts_the_unsent_gradient_and_the_look_ahead(monke
     sizes = []
 
     def check(run, *args, **kwargs):
-        sizes.append(device_memory.needed(run))
+        sizes.append(device_memory.step_bytes(run))
         raise KilledError
 
     monkeypatch.setattr(device_memory, "limit", lambda: 2**20)

@@ -129,7 +129,9 @@ def test_a_run_that_is_too_large_names_settings_that_fit(fields, tmp_path, monke
     fields = fields | {"model.quantize": None, "data.context": 512, "batch_size": 16}
 
     def size(changes):
-        return device_memory.needed(build(configured(fields | changes, ""), abstract=True).program)
+        return device_memory.step_bytes(
+            build(configured(fields | changes, ""), abstract=True).program
+        )
 
     available = size({}) // 3
     monkeypatch.setattr(device_memory, "limit", lambda: available)
@@ -148,7 +150,7 @@ def test_a_run_that_is_too_large_names_settings_that_fit(fields, tmp_path, monke
 )
 def test_fit_checks_its_memory_too(available, remedy, monkeypatch):
     monkeypatch.setattr(device_memory, "limit", lambda: available)
-    monkeypatch.setattr(device_memory, "needed", lambda run: 10**10)
+    monkeypatch.setattr(device_memory, "step_bytes", lambda run: 10**10)
     model = from_pretrained(tiny_llama.folder(), lora_rank=2)
     train, options = {"inputs": TOKENS, "labels": TOKENS}, dict(nodes=1, batch_size=2, steps=1)
     with pytest.raises(ConfigError, match=f"a step needs 10 GB on each device, .*{remedy}"):
@@ -158,7 +160,7 @@ def test_fit_checks_its_memory_too(available, remedy, monkeypatch):
 def test_the_deprecated_variable_is_not_set_beside_the_new_one(monkeypatch):
     monkeypatch.setenv("XLA_PYTHON_CLIENT_MEM_FRACTION", "0.5")
     monkeypatch.setattr(device_memory, "limit", lambda: 6)
-    monkeypatch.setattr(device_memory, "needed", lambda run: 10)
+    monkeypatch.setattr(device_memory, "step_bytes", lambda run: 10)
     with pytest.raises(ConfigError, match=r"50 % .* XLA_CLIENT_\S+ .* instead of XLA_PYTHON_"):
         device_memory.check(None)
 

@@ -20,7 +20,7 @@ from jaxdec.run import step
 from jaxdec.run.build import build
 from jaxdec.run.precision import needs_loss_scale, with_loss_scale
 from jaxdec.run.tasks import chunked, loss_scale
-from jaxdec.run.tasks.tracing import objective
+from jaxdec.run.tasks.tracing import make_objective
 from jaxdec.tools.export import export
 from jaxdec.xla import flops
 
@@ -147,7 +147,7 @@ def test_the_scale_can_be_turned_off():
 )
 def test_only_a_backward_pass_in_float16_gets_a_scale(predict, is_needed):
     x = np.ones((2, 2), np.float16)
-    made = objective(np.ones(2, "f"), lambda w, x: jnp.float32(predict(w, x)).sum(), x)
+    made = make_objective(np.ones(2, "f"), lambda w, x: jnp.float32(predict(w, x)).sum(), x)
     assert needs_loss_scale(made, x) == is_needed
 
 
@@ -158,7 +158,9 @@ def test_only_a_backward_pass_in_float16_gets_a_scale(predict, is_needed):
 )
 def test_the_gradient_and_the_scale_after_an_overflow(repeats, slope, gradient, exponent):
     batch = np.float32([slope])
-    made = with_loss_scale(objective({"w": np.ones((), np.float16)}, line, batch), repeats=repeats)
+    made = with_loss_scale(
+        make_objective({"w": np.ones((), np.float16)}, line, batch), repeats=repeats
+    )
     given = made.pure.params, made.initial_statistics, {}, batch, jax.random.key(0)
     (_, grads), statistics, _ = jax.jit(step.make_gradient(made))(*given)
     assert (grads["w"], statistics.scale.exponent) == (gradient, exponent)
@@ -243,7 +245,7 @@ def test_a_run_that_keeps_overflowing_names_float16():
 
 
 def test_a_loss_that_is_not_finite_leaves_the_scale_and_is_reported():
-    made = with_loss_scale(objective({"w": np.ones((), np.float16)}, line, SLOPES))
+    made = with_loss_scale(make_objective({"w": np.ones((), np.float16)}, line, SLOPES))
     given = made.pure.params, made.initial_statistics, {}, np.inf * SLOPES, jax.random.key(0)
     (_, grads), statistics, _ = jax.jit(step.make_gradient(made))(*given)
     assert not np.isfinite(grads["w"])

@@ -28,10 +28,10 @@ def test_the_rate_is_that_of_the_optax_schedule(name):
     config = jaxdec.default_config()
     config.update(steps=20, schedule=dict(name=name, warmup_steps=3, end=0.2, boundaries=(7, 12)))
     settings = resolve(config)
-    rates = [learning_rate.of_step(settings, step) for step in range(1, 21)]
+    rates = [learning_rate.rate_at_step(settings, step) for step in range(1, 21)]
     np.testing.assert_allclose(rates, settings.schedule(np.arange(20)), 1e-5)
     config.update(engine="async", asynchronous={"schedule": "local"})
-    assert learning_rate.of_step(resolve(config), 5) is None
+    assert learning_rate.rate_at_step(resolve(config), 5) is None
 
 
 @pytest.mark.slow

@@ -88,7 +88,7 @@ def test_a_resumed_run_keeps_the_saved_weights(tmp_path, monkeypatch):
         fit(workdir=tmp_path, eval_every=1, callbacks=[preempt])
     saved = json.loads((tmp_path / loss_weights.FILE).read_text())
     np.testing.assert_allclose(saved["weights"], COUNTS / COUNTS.mean())
-    monkeypatch.delattr(loss_weights, "_measured")
+    monkeypatch.delattr(loss_weights, "_measure_weights")
     result = fit(workdir=tmp_path, eval_every=1)
     np.testing.assert_allclose(models(result), reference(COUNTS, [TARGETS] * 4), atol=1e-6)
 

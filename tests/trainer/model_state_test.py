@@ -13,7 +13,7 @@ from flax.linen.fp8_ops import OVERWRITE_WITH_GRADIENT
 import jaxdec
 from jaxdec import algorithms, topology
 from jaxdec.errors import ConfigError
-from jaxdec.run.tasks.tracing import objective
+from jaxdec.run.tasks.tracing import make_objective
 from tests.support.plain_loop_checks import (
     DECAYED,
     FP8,
@@ -147,7 +147,7 @@ def test_learned_state_is_what_links_a_batch_to_a_later_loss():
 
     names = "sums", "book", "count", "teacher", "logged", "fixed"
     model = jaxdec.Stateful(jnp.ones(()), dict.fromkeys(names, 1.0))
-    assert objective(model, loss, X).learned == {"state.book", "state.sums"}
+    assert make_objective(model, loss, X).learned == {"state.book", "state.sums"}
 
 
 def _nnx_twice(model, x):
@@ -173,7 +173,7 @@ def _equinox_once(pair, x):
     ids=["nnx", "linen", "equinox"],
 )
 def test_batch_norm_is_not_learned_state_even_if_the_loss_reads_it(make, loss):
-    assert not objective(make(), loss, X).learned
+    assert not make_objective(make(), loss, X).learned
 
 
 @pytest.mark.slow
@@ -217,7 +217,7 @@ def with_seeds():
 
 @pytest.mark.oldest
 def test_seeds_are_found_by_their_use():
-    found = objective(with_seeds(), draws_from_state, X).advanced_keys
+    found = make_objective(with_seeds(), draws_from_state, X).advanced_keys
     assert found == {"state.raw", "state.keras", "state.seed"}
 
 
@@ -295,7 +295,7 @@ def test_sophia_is_refused_for_fp8_layers():
 def test_fp8_scales_that_a_vmap_shares_are_refused():
     shared = nn.vmap(nn.Dense, variable_axes={True: None}, split_rngs={"params": False})
     with pytest.raises(ConfigError, match="give each item of a vmap its own scales"):
-        objective(shared(1, dot_general_cls=FP8), lambda m, x: m(x).mean(), X)
+        make_objective(shared(1, dot_general_cls=FP8), lambda m, x: m(x).mean(), X)
 
 
 @pytest.mark.slow

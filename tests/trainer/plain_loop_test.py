@@ -14,7 +14,7 @@ import jaxdec
 from jaxdec.algorithms import decentralize, dsgd
 from jaxdec.algorithms.data_parallel import data_parallel
 from jaxdec.errors import ConfigError
-from jaxdec.run.tasks.tracing import objective
+from jaxdec.run.tasks.tracing import make_objective
 from tests.support import runs
 from tests.support.host_jobs import start
 from tests.support.plain_loop_checks import (
@@ -92,7 +92,7 @@ def test_variables_that_nnx_transforms_only_write_back_are_not_assigned(assigns)
         return scan(x, model).sum()
 
     model = jax.tree.map(lambda x: jnp.stack([x, x], 1), nnx.Linear(2, 2, rngs=nnx.Rngs(0)))
-    found = objective(model, loss, X)
+    found = make_objective(model, loss, X)
     assert (found.assigned, found.assigned_state) == ({"bias.value"} if assigns else set(), set())
 
 

@@ -32,7 +32,7 @@ import jaxdec
 from jaxdec.algorithms import outer_rates
 from jaxdec.errors import TrainingInterruptedError
 from jaxdec.loop.reporter import Reporter
-from jaxdec.loop.step_loop import Pace
+from jaxdec.loop.step_loop import StepsPerCall
 from jaxdec.models import from_pretrained
 from jaxdec.tools.export import export
 from jaxdec.topology.redraw import Redrawn, derived_seed
@@ -501,7 +501,7 @@ def _fit(life, call, at, **fields):
         starts = jaxdec.each_node(lambda node: life.model.build(life.spread * node))
         model_and_loss = starts, model_and_loss[1]
 
-    def next_count(pace, step, unlimited=Pace.next_count):
+    def next_count(pace, step, unlimited=StepsPerCall.next_count):
         count = unlimited(pace, step)
         return min(count, at - step) if at is not None and step < at else count
 
@@ -538,7 +538,7 @@ def _fit(life, call, at, **fields):
     names = ("nodes", "lift", "restore_rule", "eval_every", "checkpoint_every", "participation")
     with (
         mock.patch.object(Reporter, "advance", interrupt),
-        mock.patch.object(Pace, "next_count", next_count),
+        mock.patch.object(StepsPerCall, "next_count", next_count),
         contextlib.suppress(KilledError, TrainingInterruptedError, ZeroDivisionError),
     ):
         return jaxdec.fit(

@@ -209,7 +209,7 @@ def test_the_compiled_loop_has_no_collective(name, monkeypatch):
     monkeypatch.setattr(communication, "overlaps_gradient", lambda *_: name == "float32")
     sizes = {"accumulate": 6, "batch_size": 24, "node_microbatches": (2, 10, 4, 8)}
     run = built(weighted, lift="mesh", **sizes, **COMMUNICATION[name])
-    total, in_loops = collectives_in_loops(hlo.Module(run.program.lower(0).compile().as_text()))
+    total, in_loops = collectives_in_loops(hlo.HloModule(run.program.lower(0).compile().as_text()))
     assert total > 0
     assert in_loops == 0
 

@@ -11,7 +11,7 @@ import pytest
 
 import jaxdec
 from jaxdec.loop.reporting import throughput
-from jaxdec.loop.reporting.throughput import BatchClock, Tally, WorkCounter, count_tokens
+from jaxdec.loop.reporting.throughput import BatchClock, BatchTally, WorkCounter, count_tokens
 from jaxdec.run.build import build
 from jaxdec.run.train_step import TrainStep
 from jaxdec.xla import flops
@@ -50,7 +50,7 @@ class Running:
 
 def laps(clock, load_seconds, log_every, lengths=(1,) * 24):
     """Runs a loop with asynchronous steps of one second, and slow compilation and logging."""
-    timer = BatchClock(1, lambda batch: Tally(batches=1))
+    timer = BatchClock(1, lambda batch: BatchTally(batches=1))
     running = Running(clock, 0.0)
     for step, length in enumerate(lengths):
 
@@ -103,7 +103,7 @@ def test_the_host_is_blamed_for_its_own_time_if_the_devices_idle(clock, call, st
         clock.now += load
         return np.zeros((1, 1))
 
-    timer, running = BatchClock(1, lambda batch: Tally(batches=1)), Running(clock, 0.0)
+    timer, running = BatchClock(1, lambda batch: BatchTally(batches=1)), Running(clock, 0.0)
     for _ in range(200):
         timer.fetch(batch, running)
         previous, running = running, Running(clock, max(clock.now, running.end) + step)
@@ -212,13 +212,13 @@ def test_a_short_wait_or_one_hiccup_gives_no_warning_but_a_late_slowdown_does():
     notes = []
     run = _gpt(**{"model.layers": 1})
     meter = throughput.Throughput(run.program, run.data, notes.append)
-    meter.lap(Tally(batches=2, seconds=0.5, waited=0.4), 1.0)
+    meter.lap(BatchTally(batches=2, seconds=0.5, waited=0.4), 1.0)
     for waited in [0] * 1000 + [5] + [0] * 10:
-        figures = meter.lap(Tally(batches=2, seconds=10, waited=waited), 1.0)
+        figures = meter.lap(BatchTally(batches=2, seconds=10, waited=waited), 1.0)
     assert not notes
     assert figures.keys() == {"examples_per_second", "data_wait"}
     for _ in range(20):
-        meter.lap(Tally(batches=2, seconds=10, waited=5), 1.0)
+        meter.lap(BatchTally(batches=2, seconds=10, waited=5), 1.0)
     (note,) = notes
     assert "set data.workers" in note
 

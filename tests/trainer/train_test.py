@@ -34,7 +34,7 @@ from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.step import make_node_step
 from jaxdec.run.tasks.classification import token_scores
-from jaxdec.run.tasks.tracing import objective
+from jaxdec.run.tasks.tracing import make_objective
 from jaxdec.run.train_step import TrainStep
 from jaxdec.trainer.trainer import train_and_evaluate
 from jaxdec.workdir import stored
@@ -614,7 +614,7 @@ def test_gossip_draws_by_a_key_of_seed_and_step_that_all_nodes_share():
 
     tx = optax.GradientTransformationExtraArgs(lambda params: jnp.zeros(2, jnp.uint32), update)
     batch = jnp.ones((4, 1))
-    made = objective(jaxdec.Stateful(jnp.ones(()), jnp.zeros(2, jnp.uint32)), loss, batch[0])
+    made = make_objective(jaxdec.Stateful(jnp.ones(()), jnp.zeros(2, jnp.uint32)), loss, batch[0])
     seen, own = [], []
 
     def step(state, batch, seed, *, phase):
@@ -646,7 +646,7 @@ def test_the_mean_model_is_evaluated_and_each_node_is():
     inputs = np.float32([[1.0, 0.0], [0.0, 1.0], [0.0, 1.0]])
     test = data.ArrayExamples(inputs, np.array([0, 1, 1]))
     batches = [test.take(np.array(rows)) for rows in ([0, 1], [2])]
-    made = objective(jnp.ones(()), loss, batches[0])
+    made = make_objective(jnp.ones(()), loss, batches[0])
     params = jax.tree.map(lambda _: jnp.asarray([4.0, 0.0]), made.pure.params)
     found = Evaluation(made, Placement(2), batches)(params, made.pure.statistics)
     expected = np.log1p(np.exp(-np.asarray([2.0, 4.0, 0.0])))

@@ -16,7 +16,7 @@ PRODUCT = 2 * 5 * 3 * 3
 
 def count(f, trained, *others):
     traced = jax.make_jaxpr(f)(trained, *others)
-    return flops.of_gradient(traced.jaxpr, [True] + [False] * len(others)).total()
+    return flops.gradient_flops(traced.jaxpr, [True] + [False] * len(others)).total()
 
 
 def three_times(layer, x):

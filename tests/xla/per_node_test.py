@@ -10,7 +10,7 @@ import pytest
 from flax import nnx
 
 import jaxdec
-from jaxdec.run.tasks.tracing import objective
+from jaxdec.run.tasks.tracing import make_objective
 from jaxdec.xla.jaxpr_split import split
 from jaxdec.xla.jaxprs import has_convolution, work_of
 
@@ -47,7 +47,7 @@ def _training(gossip, width=4, examples=4):
         "x": rng.standard_normal((n, examples, 6, 6, 1)).astype(np.float32),
         "y": rng.integers(0, 3, (n, examples)),
     }
-    made = objective(Net(width), _loss, jax.tree.map(lambda x: x[0], batch))
+    made = make_objective(Net(width), _loss, jax.tree.map(lambda x: x[0], batch))
     tx = jaxdec.algorithms.decentralize(optax.sgd(0.1, momentum=0.9), gossip)
 
     def step(state, batch, *, phase):

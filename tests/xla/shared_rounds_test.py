@@ -60,7 +60,7 @@ def test_rounds_that_use_different_references_share_a_program_that_works_in_plac
     for disabled, programs in [((), 1), ("shared_executables", 3)]:
         step = nodes.simulate(mix, vmapped=True, disable_passes=disabled)
         x = jnp.asarray(START)
-        state = x, jax.vmap(lambda x: references.first(gossip, x))(x)
+        state = x, jax.vmap(lambda x: references.initial_references(gossip, x))(x)
         for t in range(3):
             buffers = [x.unsafe_buffer_pointer() for x in state[1]]
             state = step(state, phase=t)

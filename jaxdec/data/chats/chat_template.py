@@ -29,7 +29,7 @@ _PLAIN = frozenset(("role", "content", "weight"))
 _KNOWN = _PLAIN | {*_REASONING, "tool_calls", "tool_call_id", "id"}
 
 
-class _Ending(NamedTuple):
+class _AnswerEnding(NamedTuple):
     """What a template writes after an answer."""
 
     last: str  # Up to the end token, if the answer is the last message. It may be empty.
@@ -124,7 +124,7 @@ class ChatTemplate:
         return list(dict.fromkeys(found))
 
     @functools.cached_property
-    def ending(self) -> _Ending:
+    def ending(self) -> _AnswerEnding:
         """The text that follows an answer."""
         last = self._probe([_QUESTION, _ANSWER]).rpartition(_MARK)[2]
         inner = self._probe([_QUESTION, _ANSWER, _QUESTION]).rpartition(_MARK)[2]
@@ -138,7 +138,7 @@ class ChatTemplate:
         else:  # The conversation ends in another way than a turn, or has no end token.
             found = [self._added.match(x, len(x) - len(x.lstrip())) for x in (last, inner)]
             ends = [common if x is None else x.string[: x.end()] for x in found]
-        return _Ending(ends[0], ends[1], last[len(ends[0]) :])
+        return _AnswerEnding(ends[0], ends[1], last[len(ends[0]) :])
 
     @functools.cached_property
     def end_texts(self) -> tuple[str, ...]:

@@ -20,7 +20,7 @@ from jaxdec.data import record_readers
 from jaxdec.data.chats.chat_tokenizer import ChatTokenizer, Rendered, Tokens, joined
 from jaxdec.data.chats.prompt_tokens import Aligner
 from jaxdec.data.chats.record_forms import Forms, Text
-from jaxdec.data.progress import Progress
+from jaxdec.data.progress import TaskProgress
 from jaxdec.errors import DataError, warn
 
 CACHED_BYTES = 100_000  # Smaller files take no time, and would only fill the cache.
@@ -32,7 +32,7 @@ _CODE = (
 )
 
 
-class File(NamedTuple):
+class TokenizedFile(NamedTuple):
     """The tokenized records of one file."""
 
     ids: np.ndarray  # int32; of all examples, one after the other
@@ -76,7 +76,7 @@ class Reader:
         self._splits = splits
         self._aligner = Aligner(tokenizer)
 
-    def read(self, path: pathlib.Path) -> File:
+    def read(self, path: pathlib.Path) -> TokenizedFile:
         """Returns the tokens of a file, from the cache if nothing that they depend on has changed.
 
         Raises:
@@ -92,7 +92,7 @@ class Reader:
         # An edited file replaces its entry, so that the cache does not grow with every edit.
         name = hashlib.sha256(os.fsencode(path.resolve()) + self._settings).hexdigest()[:32]
         if (found := _load(entry := self._cache / f"{name}.npz", version)) is None:
-            with Progress(f"tokenizing {path.name}").showing() as show:
+            with TaskProgress(f"tokenizing {path.name}").showing() as show:
                 found = self._tokenize(path, show)
             _save(entry, version, found)
         return found
@@ -102,7 +102,7 @@ class Reader:
         settings = self._tokenizer.digest(), self._forms.columns, self._variables
         return json.dumps(settings if self._splits else [*settings, "whole"]).encode()
 
-    def _tokenize(self, path: pathlib.Path, show: Callable[[float], None]) -> File:
+    def _tokenize(self, path: pathlib.Path, show: Callable[[float], None]) -> TokenizedFile:
         counts: collections.Counter[str] = collections.Counter()
         first: dict[str, str] = {}
         tokens: list[Tokens] = []
@@ -131,7 +131,7 @@ class Reader:
             lengths += [len(each.ids) for each in encoded]
             tokens.append(joined(encoded))
             show(batch[-1].progress)
-        return File(
+        return TokenizedFile(
             *joined(tokens),
             np.array(lengths, int),
             np.array(parts, int),
@@ -191,17 +191,17 @@ def _code_digest() -> str:
     return hashlib.sha256(code + str(versions).encode()).hexdigest()
 
 
-def _load(entry: pathlib.Path, version: str) -> File | None:
+def _load(entry: pathlib.Path, version: str) -> TokenizedFile | None:
     """Returns a cached file, or None if it is missing, outdated or damaged."""
     damage = OSError, ValueError, KeyError, EOFError, NotImplementedError, zipfile.BadZipFile
     with contextlib.suppress(*damage), open(entry, "rb") as file, np.load(file) as arrays:
         if arrays["version"] == version:
-            fields = {name: arrays[name] for name in File._fields}
-            return File(**fields | {"notes": json.loads(fields["notes"].item())})
+            fields = {name: arrays[name] for name in TokenizedFile._fields}
+            return TokenizedFile(**fields | {"notes": json.loads(fields["notes"].item())})
     return None
 
 
-def _save(entry: pathlib.Path, version: str, file: File) -> None:
+def _save(entry: pathlib.Path, version: str, file: TokenizedFile) -> None:
     arrays = file._asdict() | {"notes": json.dumps(file.notes), "version": version}
     try:
         entry.parent.mkdir(parents=True, exist_ok=True)

@@ -11,7 +11,7 @@ from jaxdec.data.parallel_text.sentence_pairs import SentencePairs
 from jaxdec.data.ranges import Ranges
 
 
-class Shape(NamedTuple):
+class BatchShape(NamedTuple):
     """The shape of one node's batch: its number of sentence pairs and their padded lengths."""
 
     rows: int
@@ -93,7 +93,7 @@ class BucketedNodeBatches:
         bucket[used] = np.searchsorted(bounds, longer[used])
         members = [np.flatnonzero(bucket == b) for b in range(len(bounds))]
         self.shapes = tuple(
-            Shape(
+            BatchShape(
                 tokens // (accumulate * bound) * accumulate,
                 int(sources[chosen].max()),
                 int(targets[chosen].max()),

@@ -8,7 +8,7 @@ import jax
 import numpy as np
 
 from jaxdec.data.dataset import Batch, Dealt, Reshuffled, abstract_batch
-from jaxdec.data.parallel_text.packed_pairs import Packer, Rows
+from jaxdec.data.parallel_text.packed_pairs import Packer, PairRows
 from jaxdec.data.ranges import Ranges
 
 
@@ -63,7 +63,7 @@ class PackedNodeBatches:
 
     def abstract(self, shape: int = 0) -> Batch:
         del shape
-        one_pair = Rows(members=np.array([0]), edges=np.array([0, 1]), parts=[])
+        one_pair = PairRows(members=np.array([0]), edges=np.array([0, 1]), parts=[])
         return abstract_batch(self._packer.take(one_pair, np.array([0])), self._size)
 
     def rows_before(self, step: int) -> tuple[int, ...]:
@@ -97,7 +97,7 @@ class PackedNodeBatches:
         return self._size * float(np.mean(tokens / [len(x) for x in rows.parts]))
 
     @functools.cached_property
-    def _order(self) -> tuple[Rows, Dealt]:
+    def _order(self) -> tuple[PairRows, Dealt]:
         rows = self._packer.rows(self._parts)
         streams = [Reshuffled(np.array(x), (self._seed, i)) for i, x in enumerate(rows.parts)]
         offsets = self._offset + self._nodes[:, np.newaxis]

@@ -13,7 +13,7 @@ _CHUNK = 2**15  # This many pairs are packed at a time, so that the time is line
 _ROWS_PER_PAIR = 8  # One turn deals a pair to the emptiest eighth of the rows.
 
 
-class Rows(NamedTuple):
+class PairRows(NamedTuple):
     """Says which pairs share a row."""
 
     members: np.ndarray  # int [pairs]; their indices, row after row
@@ -46,9 +46,9 @@ class Packer:
             )
         self.length = length
         self._pairs = pairs
-        self._latest: tuple[Sequence[np.ndarray], Rows] | None = None
+        self._latest: tuple[Sequence[np.ndarray], PairRows] | None = None
 
-    def rows(self, parts: Sequence[np.ndarray]) -> Rows:
+    def rows(self, parts: Sequence[np.ndarray]) -> PairRows:
         """Packs each node's pairs separately, or all together if `parts` is a `Redealt`."""
         latest = self._latest  # A run asks many times for the rows of the same parts.
         if latest is None or latest[0] is not parts:
@@ -61,7 +61,7 @@ class Packer:
         sides = self._pairs.sources, self._pairs.targets
         return np.stack([side.lengths[indices] for side in sides], axis=1)
 
-    def take(self, rows: Rows, chosen: np.ndarray) -> Batch:
+    def take(self, rows: PairRows, chosen: np.ndarray) -> Batch:
         """Like `SentencePairs.take`, for the rows with the numbers `chosen`.
 
         The inputs also have "source_segments" and "target_segments". They number the pairs of a row
@@ -91,7 +91,7 @@ class Packer:
         }
         return {"inputs": inputs, "labels": joined(apart["labels"], targets, -1)}
 
-    def _packed(self, pools: Sequence[np.ndarray]) -> Rows:
+    def _packed(self, pools: Sequence[np.ndarray]) -> PairRows:
         members, counts, ends = [], [], [0]
         for pool in pools:
             ends.append(ends[-1])
@@ -103,7 +103,9 @@ class Packer:
                 counts.append(np.bincount(row_of))
                 ends[-1] += len(counts[-1])
         edges = np.cumsum(np.concatenate([[0], *counts]))
-        return Rows(np.concatenate(members), edges, [range(*x) for x in itertools.pairwise(ends)])
+        return PairRows(
+            np.concatenate(members), edges, [range(*x) for x in itertools.pairwise(ends)]
+        )
 
 
 def _is_token(lengths: np.ndarray, width: int) -> np.ndarray:

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxdec.data.dataset import Indexable
+from jaxdec.data.dataset import IndexableSplit
 
 PAD, UNKNOWN, BEGIN, END = range(4)
 
@@ -46,7 +46,7 @@ class Texts:
 
 
 @dataclasses.dataclass(frozen=True)
-class SentencePairs(Indexable):
+class SentencePairs(IndexableSplit):
     """One split of a translation dataset. Each sentence ends with the END token.
 
     In the example, the ids 0, 2 and 3 are PAD, BEGIN and END. `shape` holds the padded source and

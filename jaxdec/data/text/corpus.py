@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from jaxdec.data import record_readers
 from jaxdec.data.pieces import PIECE, cut
-from jaxdec.data.record_readers import Record
+from jaxdec.data.record_readers import RawRecord
 from jaxdec.errors import DataError
 from jaxdec.files import tables
 from jaxdec.files.text import opened
@@ -55,7 +55,7 @@ def read(path: pathlib.Path, column: str, size: int = PIECE) -> Iterator[Piece]:
         raise DataError(f"{error}; name the column that holds the text with --column") from error
 
 
-def _of_records(path: pathlib.Path, records: Iterable[Record], column: str) -> Iterator[Piece]:
+def _of_records(path: pathlib.Path, records: Iterable[RawRecord], column: str) -> Iterator[Piece]:
     for place, fields, progress in records:
         text = fields.get(column) if isinstance(fields, dict) else None
         if not isinstance(text, str):

@@ -12,7 +12,7 @@ import numpy as np
 
 from jaxdec.data import prepared, split_names
 from jaxdec.data.dataset import Dataset
-from jaxdec.data.text.tokens import Shards, Windows
+from jaxdec.data.text.tokens import TokenShards, Windows
 from jaxdec.errors import DataError, first_few
 from jaxdec.topology import array_files
 
@@ -40,7 +40,7 @@ _CHUNK = 2**26  # tokens that are checked at a time
 
 
 @dataclasses.dataclass(frozen=True)
-class Record:
+class TokenMetadata:
     """What `jaxdec data prepare tokens` records beside its token files."""
 
     tokenizer: str
@@ -70,12 +70,12 @@ class Record:
                 )
 
 
-def read_record(folder: pathlib.Path) -> Record | None:
+def read_record(folder: pathlib.Path) -> TokenMetadata | None:
     """Returns the record in a folder, or None if another program wrote its token files."""
     try:
         fields = json.loads((folder / RECORD).read_bytes())
-        known = {field.name for field in dataclasses.fields(Record)}
-        return Record(**{name: fields[name] for name in fields if name in known})
+        known = {field.name for field in dataclasses.fields(TokenMetadata)}
+        return TokenMetadata(**{name: fields[name] for name in fields if name in known})
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (KeyError, TypeError, ValueError) as error:
@@ -202,7 +202,7 @@ def _windows(paths: list[pathlib.Path], arrays: list[np.ndarray], context: int) 
             f"{paths[0]} has {len(arrays[0]):,} tokens, but one example needs data.context + 1 = "
             f"{context + 1} tokens; reduce data.context"
         )
-    shards = Shards(arrays)
+    shards = TokenShards(arrays)
     return Windows(shards, shards.ends, context)
 
 

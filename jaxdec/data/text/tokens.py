@@ -4,13 +4,13 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from jaxdec.data.dataset import Batch, Indexable
+from jaxdec.data.dataset import Batch, IndexableSplit
 
 
-class Shards:
+class TokenShards:
     """Several token arrays, indexed as if they were concatenated. They stay on disk.
 
-    >>> Shards([np.array([5, 6]), np.array([7])])[np.array([2, 0])].tolist()
+    >>> TokenShards([np.array([5, 6]), np.array([7])])[np.array([2, 0])].tolist()
     [7, 5]
     """
 
@@ -27,7 +27,7 @@ class Shards:
         return tokens
 
 
-class Windows(Indexable):
+class Windows(IndexableSplit):
     """Fixed-length sequences from a token stream.
 
     The attribute `groups` holds the index of each sequence's source file. Non-IID partitions use it
@@ -51,7 +51,7 @@ class Windows(Indexable):
 
     report = ""  # A line for the start of a run.
 
-    def __init__(self, tokens: np.ndarray | Shards, ends: np.ndarray, context: int):
+    def __init__(self, tokens: np.ndarray | TokenShards, ends: np.ndarray, context: int):
         begins = np.concatenate([[0], ends[:-1]])
         counts = np.maximum(ends - begins - 1, 0) // context
         within = np.arange(counts.sum()) - np.repeat(np.cumsum(counts) - counts, counts)

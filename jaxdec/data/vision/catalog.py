@@ -10,7 +10,7 @@ import numpy as np
 
 from jaxdec.data import prepared
 from jaxdec.data.dataset import Dataset
-from jaxdec.data.progress import Progress
+from jaxdec.data.progress import TaskProgress
 from jaxdec.data.vision import folder_datasets, images, records
 from jaxdec.data.vision.stored_images import MODES, SIZE, Crop, StoredImages, Whole
 from jaxdec.errors import DataError
@@ -110,7 +110,7 @@ def _examples(source: records.Records, found: Contents, augment: bool) -> Any:
     if isinstance(found.decoder, Crop) or count * math.prod(shape) > MEMORY_BYTES:
         return stored
     pixels, labels = np.empty((count, *shape), np.uint8), np.empty(count, np.int32)
-    with Progress(f"reading {source.place}").showing() as show:
+    with TaskProgress(f"reading {source.place}").showing() as show:
         for first in range(0, count, _CHUNK):
             show(first / count)
             chunk = np.arange(first, min(first + _CHUNK, count))
@@ -121,7 +121,7 @@ def _examples(source: records.Records, found: Contents, augment: bool) -> Any:
 
 
 @dataclasses.dataclass(frozen=True)
-class Entry:
+class ImageDatasetSpec:
     """Labelled images, as `jaxdec data prepare` needs it."""
 
     name: str

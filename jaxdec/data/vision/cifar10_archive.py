@@ -44,7 +44,7 @@ def _batch(files: dict[str, Any], name: str) -> np.ndarray:
     return np.column_stack([np.array(batch[b"labels"], np.uint8), pixels])
 
 
-class _Array:
+class _PickledArray:
     """Takes the place of a pickled NumPy array, and keeps its bytes."""
 
     def __init__(self, *_: object):
@@ -58,4 +58,4 @@ class _Unpickler(pickle.Unpickler):
     """Imports nothing, so that an archive cannot run code."""
 
     def find_class(self, module: str, name: str) -> type:
-        return _Array
+        return _PickledArray

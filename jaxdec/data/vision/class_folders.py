@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from jaxdec.data import split_names
-from jaxdec.data.progress import Progress
+from jaxdec.data.progress import TaskProgress
 from jaxdec.data.vision import images, record_writer
 from jaxdec.errors import DataError, first_few, print_warning
 
@@ -21,7 +21,7 @@ _HELD_OUT = 0.1  # The share of each class, if the source has no held-out split.
 _LAYOUT = "put the images in FOLDER/CLASS/, or in FOLDER/train/CLASS/ and FOLDER/val/CLASS/"
 
 
-class File(NamedTuple):
+class ImageFile(NamedTuple):
     """An image, which is `size` bytes from `offset` on in the file `path`."""
 
     name: str  # its path below the folder of its class
@@ -50,7 +50,7 @@ class File(NamedTuple):
         return f"{self.name} in {self.path}" if self.offset else self.path
 
 
-def find(source: pathlib.Path) -> dict[str, list[File]]:
+def find(source: pathlib.Path) -> dict[str, list[ImageFile]]:
     """Returns the images of the splits "train" and "validation", each in a fixed random order."""
     root = source.expanduser()
     folders = _split_folders(root)
@@ -60,7 +60,7 @@ def find(source: pathlib.Path) -> dict[str, list[File]]:
             f"--source={source} has {len(names)} class folders with training images, but needs at "
             f"least 2; {_LAYOUT}"
         )
-    held_out: list[File] = []
+    held_out: list[ImageFile] = []
     for split in ("validation", "test"):
         if split in folders and held_out:
             print_warning(f"{folders[split]} is left out, because runs score the validation images")
@@ -100,12 +100,12 @@ def _subfolders(folder: pathlib.Path) -> list[pathlib.Path]:
     return sorted(x for x in folder.iterdir() if x.is_dir() and not x.name.startswith(_HIDDEN))
 
 
-def _in_classes(folder: pathlib.Path) -> list[File]:
-    with Progress(f"listing {folder}").showing() as show:
+def _in_classes(folder: pathlib.Path) -> list[ImageFile]:
+    with TaskProgress(f"listing {folder}").showing() as show:
         return list(listed(folder, show, known={}))
 
 
-def _divided(files: Iterable[File]) -> tuple[list[File], list[File]]:
+def _divided(files: Iterable[ImageFile]) -> tuple[list[ImageFile], list[ImageFile]]:
     """Holds out a share of each class, and at least one image of a class that has several."""
     train, held_out = [], []
     shuffled = sorted(ordered("held out", files), key=lambda file: file.class_name)
@@ -117,12 +117,12 @@ def _divided(files: Iterable[File]) -> tuple[list[File], list[File]]:
     return train, held_out
 
 
-def ordered(split: str, files: Iterable[File]) -> list[File]:
+def ordered(split: str, files: Iterable[ImageFile]) -> list[ImageFile]:
     """Returns images in the random order in which TFDS would store them in a split."""
     return sorted(files, key=lambda file: (record_writer.position(split, file.name), file))
 
 
-def check(found: Mapping[str, Sequence[File]], notes: pathlib.Path) -> None:
+def check(found: Mapping[str, Sequence[ImageFile]], notes: pathlib.Path) -> None:
     """Raises a `DataError` unless all images can be decoded.
 
     The folder `notes` gets a list of the unreadable images, and one of the others, which the next
@@ -135,7 +135,7 @@ def check(found: Mapping[str, Sequence[File]], notes: pathlib.Path) -> None:
         log.seek(0)
         intact = set(log)
         files = [file for file in files if _entry(file) not in intact]
-        faults = record_writer.on_all_cores(File.fault, files, "checking images")
+        faults = record_writer.on_all_cores(ImageFile.fault, files, "checking images")
         with contextlib.closing(faults):
             for file, fault in zip(files, faults, strict=True):
                 if fault is None:
@@ -151,11 +151,11 @@ def check(found: Mapping[str, Sequence[File]], notes: pathlib.Path) -> None:
         )
 
 
-def _entry(file: File) -> str:
+def _entry(file: ImageFile) -> str:
     return f"{file.place!a} {file.size}\n"
 
 
-def classes(source: pathlib.Path, found: Mapping[str, Sequence[File]]) -> list[str]:
+def classes(source: pathlib.Path, found: Mapping[str, Sequence[ImageFile]]) -> list[str]:
     """Returns the classes sorted by name, which is how TFDS and torchvision number them."""
     names = sorted({file.class_name for file in found["train"]})
     if unknown := sorted({file.class_name for file in found["validation"]}.difference(names)):
@@ -167,7 +167,7 @@ def classes(source: pathlib.Path, found: Mapping[str, Sequence[File]]) -> list[s
     return names
 
 
-def digest(found: Mapping[str, Sequence[File]]) -> str:
+def digest(found: Mapping[str, Sequence[ImageFile]]) -> str:
     """Returns a hash of the images' names, classes and sizes, wherever they are stored."""
     hashed = hashlib.sha256()
     for split, files in found.items():
@@ -179,7 +179,7 @@ def digest(found: Mapping[str, Sequence[File]]) -> str:
 
 def listed(
     folder: pathlib.Path, show: Callable[[float], None], known: Mapping[str, str]
-) -> Iterator[File]:
+) -> Iterator[ImageFile]:
     """Lists class folders, and the images beside them whose class is `known` by their name."""
     if not folder.is_dir():
         return
@@ -213,9 +213,9 @@ def _names_below(folder: pathlib.Path) -> Iterator[str]:
             yield from (f"{entry.name}/{name}" for name in _names_below(folder / entry.name))
 
 
-def _file(folder: pathlib.Path, name: str, class_name: str) -> File:
+def _file(folder: pathlib.Path, name: str, class_name: str) -> ImageFile:
     path = folder / name
     try:
-        return File(name, class_name, path.stat().st_size, str(path))
+        return ImageFile(name, class_name, path.stat().st_size, str(path))
     except FileNotFoundError:  # A broken link, which `check` names.
-        return File(name, class_name, 0, str(path))
+        return ImageFile(name, class_name, 0, str(path))

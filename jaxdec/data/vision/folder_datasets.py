@@ -8,11 +8,11 @@ from typing import Any
 
 from jaxdec.data import prepared
 from jaxdec.data.vision import class_folders, images, record_writer, records
-from jaxdec.data.vision.class_folders import File
+from jaxdec.data.vision.class_folders import ImageFile
 from jaxdec.data.vision.stored_images import SIZE
 from jaxdec.errors import DataError, first_few, print_warning
 
-Splits = Mapping[str, Sequence[File]]
+Splits = Mapping[str, Sequence[ImageFile]]
 
 # These files lie beside the shards. A workdir recognizes its data by the JSON files there.
 CLASSES = "jaxdec_classes.json"  # The names of the classes, and a digest of the images' labels.
@@ -49,7 +49,7 @@ def notes_of(name: str, data_dir: pathlib.Path) -> pathlib.Path:
     return data_dir / f"jaxdec_{name}_check"
 
 
-def _small_shape(files: Iterable[File]) -> tuple[int, int, int] | None:
+def _small_shape(files: Iterable[ImageFile]) -> tuple[int, int, int] | None:
     """Returns the shape of the images, if they have only one and need no crop."""
     sizes = set()
     for file in files:
@@ -104,7 +104,7 @@ def write(
 
     labels = {name: i for i, name in enumerate(class_folders.classes(source, found))}
 
-    def read(split: str, file: File) -> dict[str, Any]:
+    def read(split: str, file: ImageFile) -> dict[str, Any]:
         with images.naming(file.place):
             image = edit(file.read())
             if max_side is not None and split == "train":

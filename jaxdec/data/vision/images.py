@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 import numpy as np
 from etils import epy
 
-from jaxdec.data.dataset import Batch, Indexable
+from jaxdec.data.dataset import Batch, IndexableSplit
 from jaxdec.data.vision import jpeg
 from jaxdec.errors import DataError
 
@@ -56,7 +56,7 @@ def crop_and_flip(images: np.ndarray, rng: np.random.Generator, pad: int = 4) ->
     return chosen
 
 
-class ImageExamples(Indexable):
+class ImageExamples(IndexableSplit):
     """In-memory uint8 images that are standardized on demand.
 
     Non-IID partitioning splits the examples by their labels.

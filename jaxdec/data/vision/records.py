@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from jaxdec.data import open_files, prepared
-from jaxdec.data.progress import Progress
+from jaxdec.data.progress import TaskProgress
 from jaxdec.errors import DataError
 
 # The subfolder of data_dir in which we prepare datasets of the TFDS catalog. TFDS would give any
@@ -129,7 +129,7 @@ class Records:
     def column(self, key: str) -> list[Any]:
         """Returns one feature of all records."""
         values = []
-        with Progress(f"reading {self.place}").showing() as show:
+        with TaskProgress(f"reading {self.place}").showing() as show:
             for first in range(0, len(self), _CHUNK):
                 show(first / len(self))
                 values += [x[key] for x in self.take(range(len(self))[first : first + _CHUNK])]

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from jaxdec.data.dataset import Batch, Indexable
+from jaxdec.data.dataset import Batch, IndexableSplit
 from jaxdec.data.vision import images, records
 from jaxdec.errors import DataError
 
@@ -82,7 +82,7 @@ class Crop:
         return images.cropped(image, box, self.size)
 
 
-class StoredImages(Indexable):
+class StoredImages(IndexableSplit):
     """A split whose images are decoded and standardized on demand. See `prefetch`.
 
     Non-IID partitioning splits the examples by their labels.

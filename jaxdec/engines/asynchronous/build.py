@@ -21,7 +21,7 @@ from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.replica import Replica, Update, exchanged
 from jaxdec.engines.asynchronous.shardings import Sharding
 from jaxdec.engines.asynchronous.worker import Cuts, Endpoint, GradientRecord, Worker
-from jaxdec.engines.node import GradientFn, Model, update_keywords
+from jaxdec.engines.node import GradientFn, NodeModel, update_keywords
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.loop.reporting.throughput import WorkCounter
@@ -54,7 +54,7 @@ def replica(
       sharding: Where to place the model.
       is_flat: Whether its messages have one array per dtype.
     """
-    every = Model(state.params, state.opt_state, state.statistics)
+    every = NodeModel(state.params, state.opt_state, state.statistics)
     model = jax.device_put(jax.tree.map(lambda x: x[worker], every), sharding)
     mode, pairing = settings.asynchronous.mode, pairwise_average(settings, is_flat=is_flat)
     return Replica(
@@ -86,7 +86,7 @@ def make_update_fn(
     options = None if is_nested else worker_options(program.settings, program.placement.platform)
 
     @functools.partial(
-        donation.Jit, donate_argnums=(0, 1) if donate else (), compiler_options=options
+        donation.CheckedJit, donate_argnums=(0, 1) if donate else (), compiler_options=options
     )
     def compiled(
         grads: PyTree, opt_state: PyTree, params: PyTree, step: Any, count: Any, extra: Any
@@ -94,7 +94,7 @@ def make_update_fn(
         schedule = (lambda _: shared(step)) if is_shared else shared
         algorithm = program.algorithm
         if sets_schedules:
-            algorithm = schedules.following(algorithm, step, count)
+            algorithm = schedules.with_step_schedule(algorithm, step, count)
         tx = algorithm.with_schedule(schedule)(alone)
         if STEP in program.algorithm.extra_args:
             extra = extra | {STEP: step}
@@ -156,17 +156,17 @@ def model_bytes(program: Program) -> int:
     return pairwise_average(program.settings).nbytes(sent)
 
 
-def compile_ahead(session: RunContext, replica: Replica, gradient_fn: GradientFn) -> None:
+def compile_ahead(context: RunContext, replica: Replica, gradient_fn: GradientFn) -> None:
     """Compiles a worker's gradient, update and averaging functions before training starts.
 
     Otherwise, its neighbours would have to wait while it compiles.
     """
-    _, grads, _ = gradient_fn(0, replica.model, first_batch(session.run.data), 0)
+    _, grads, _ = gradient_fn(0, replica.model, first_batch(context.run.data), 0)
     replica.compile(grads)
 
 
 def make_worker(
-    session: RunContext,
+    context: RunContext,
     number: int,
     group: Group,
     cuts: Cuts,
@@ -182,17 +182,17 @@ def make_worker(
     argument `cuts` collects a snapshot of every worker's model for each checkpoint or evaluation.
     See the attributes of `Worker` for the other arguments.
     """
-    settings = session.run.settings
-    count_work = WorkCounter(session.run.program)
+    settings = context.run.settings
+    count_work = WorkCounter(context.run.program)
     first = replica.gradients
-    rotates = shared_data.rotates(session.run.data, session.window)
+    rotates = shared_data.rotates(context.run.data, context.window)
     return Worker(
         number=number,
         group=group,
         replica=replica,
         endpoint=endpoint,
         gradient=functools.partial(gradient_fn, number),
-        batches=functools.partial(batches, session.run.data, number, rotates=rotates),
+        batches=functools.partial(batches, context.run.data, number, rotates=rotates),
         record=record,
         cuts=cuts,
         first=first,

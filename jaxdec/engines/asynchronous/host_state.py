@@ -10,7 +10,7 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.distributed.placement import Placement
 from jaxdec.engines import node
-from jaxdec.loop.store import Note, Start, Store
+from jaxdec.loop.store import Note, StartingPoint, Store
 from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.processes import Processes
 from jaxdec.run.tasks.objective import Objective
@@ -36,7 +36,7 @@ class _InTurns(Placement):
         return in_turns
 
 
-class _Evaluation(Evaluation):
+class _HostEvaluation(Evaluation):
     """Averages the models on the CPU, and evaluates one model at a time."""
 
     def __init__(self, objective: Objective, placement: Placement, *args: Any, **kwargs: Any):
@@ -59,13 +59,13 @@ class _Evaluation(Evaluation):
 class Threads(Processes):
     """The one process of a run whose worker threads have accelerators of their own."""
 
-    make_evaluation = _Evaluation
+    make_evaluation = _HostEvaluation
 
 
 class HostStore(Store):
     """A `Store` that creates or restores the state in host memory."""
 
-    def start(self, note: Note) -> Start:
+    def start(self, note: Note) -> StartingPoint:
         with jax.default_device(host_device()):
             start = super().start(note)
         return start._replace(state=node.on_host(start.state))

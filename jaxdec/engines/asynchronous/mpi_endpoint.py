@@ -89,7 +89,7 @@ class Counts(Iterator[int]):
         self._total = 0
 
 
-class Header(NamedTuple):
+class ExchangeHeader(NamedTuple):
     """The control message that two workers send each other before they exchange models."""
 
     exchange: int
@@ -180,14 +180,14 @@ class MpiEndpoint:
         reply = self._read_header(self._wait(take_reply, peer)[1])
         return (self._swap(peer, params), reply.cut) if reply.accepts else None
 
-    def next_request(self) -> "Request | None":
+    def next_request(self) -> "MpiRequest | None":
         """Returns the oldest pending request from a neighbour to exchange models.
 
         Returns None if no request arrives within `POLL` seconds.
         """
         deadline = time.monotonic() + POLL
         request = self._wait(lambda: self._take_request() or time.monotonic() > deadline)
-        return request if isinstance(request, Request) else None
+        return request if isinstance(request, MpiRequest) else None
 
     def give_up(self, peer: int, why: PeerLostError) -> None:
         """Marks the unresponsive neighbour `peer` as lost, with the error `why` as the reason."""
@@ -203,7 +203,7 @@ class MpiEndpoint:
         self._send_header(peer, REPLY, exchange, cut)
         return self._swap(peer, params)
 
-    def _take_request(self, is_free: bool = True) -> "Request | None":
+    def _take_request(self, is_free: bool = True) -> "MpiRequest | None":
         """Returns a neighbour's pending request to exchange models, or None if there is none.
 
         A request that this worker cannot serve, for example because it is busy (`is_free` is
@@ -213,23 +213,23 @@ class MpiEndpoint:
             source, header = arrived[0], self._read_header(arrived[1])
             is_passive = not self._group.asks(self._transport.rank)
             if is_free and is_passive and set(header.lost) == self._group.lost:
-                return Request(self, source, header)
+                return MpiRequest(self, source, header)
             self._send_header(source, REPLY, header.exchange, 0, accepts=False)
         return None
 
     def _send_header(
         self, peer: int, channel: str, exchange: int, cut: int, accepts: bool = True
     ) -> None:
-        header = Header(exchange, cut, self._counts.known, list(self._group.lost), accepts)
+        header = ExchangeHeader(exchange, cut, self._counts.known, list(self._group.lost), accepts)
         self._transport.post(peer, channel, header)
 
-    def _read_header(self, fields: list[Any]) -> Header:
-        """Parses the `Header` that a neighbour sent before a model exchange, and returns it.
+    def _read_header(self, fields: list[Any]) -> ExchangeHeader:
+        """Parses the `ExchangeHeader` that a neighbour sent before a model exchange.
 
         The header says how many gradients each worker has applied, and which workers have failed.
         This process updates its own records of both.
         """
-        header = Header(*fields)
+        header = ExchangeHeader(*fields)
         self._counts.merge(header.counts)
         self._transport.drop(header.lost, "a neighbour reported it")
         return header
@@ -273,10 +273,10 @@ class MpiEndpoint:
         return self._transport.wait(checked)
 
 
-class Request:
-    """A neighbour's request to exchange models, received over MPI. Implements `worker.Request`."""
+class MpiRequest:
+    """A `worker.ExchangeRequest` that was received over MPI."""
 
-    def __init__(self, endpoint: MpiEndpoint, source: int, header: Header):
+    def __init__(self, endpoint: MpiEndpoint, source: int, header: ExchangeHeader):
         self._endpoint, self._source = endpoint, source
         self.exchange, self.cut = header.exchange, header.cut
 

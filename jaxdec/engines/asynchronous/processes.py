@@ -35,7 +35,7 @@ from jaxdec.errors import (
     TrainingInterruptedError,
     print_warning,
 )
-from jaxdec.loop.reporting.throughput import Tally
+from jaxdec.loop.reporting.throughput import BatchTally
 from jaxdec.loop.run_context import RunContext
 from jaxdec.topology import pairs as graph
 from jaxdec.workdir.checkpoint import Window
@@ -45,16 +45,16 @@ _CHANNEL = "async"
 HANG_WATCHDOGS = 10  # A device hangs if one program takes this many times `watchdog_seconds`.
 
 
-def train(session: RunContext, world: World) -> dict[str, Any] | None:
+def train(context: RunContext, world: World) -> dict[str, Any] | None:
     """Trains the asynchronous worker of this MPI process.
 
     On the lowest surviving rank, the result holds throughput, traffic and staleness statistics for
     the run's summary. On the other ranks it is None.
     """
-    return _Process(session, world).train()
+    return _WorkerProcess(context, world).train()
 
 
-class _Reporter(AsyncReporter):
+class _ProcessReporter(AsyncReporter):
     """An `AsyncReporter` that has each MPI process save and evaluate its own model.
 
     The models are never gathered on one process.
@@ -63,10 +63,10 @@ class _Reporter(AsyncReporter):
       model: The copy of this process's model made for the latest checkpoint or evaluation.
     """
 
-    model: node.Model
+    model: node.NodeModel
 
-    def __init__(self, session: RunContext, group: Group, command: Callable[..., Any]):
-        super().__init__(session, group, Cuts(group))
+    def __init__(self, context: RunContext, group: Group, command: Callable[..., Any]):
+        super().__init__(context, group, Cuts(group))
         self._command = command
 
     def _damage(self, parts: Mapping[int, Cut]) -> str:
@@ -101,15 +101,15 @@ class _Reporter(AsyncReporter):
         return state
 
 
-class _Process:
+class _WorkerProcess:
     """Runs the worker of one MPI process, and exchanges control messages with other processes."""
 
-    def __init__(self, session: RunContext, world: World):
-        run, settings, rank = session.run, session.run.settings, world.rank
-        self._session, self._world, self._transport = session, world, world.transport
+    def __init__(self, context: RunContext, world: World):
+        run, settings, rank = context.run, context.run.settings, world.rank
+        self._context, self._world, self._transport = context, world, world.transport
         self._group = Group(graph.pairs(run.program.topology))
         self._cuts = Cuts(self._group)
-        self._reporter = _Reporter(session, self._group, self._command)
+        self._reporter = _ProcessReporter(context, self._group, self._command)
         self._commands: dict[str, Callable[..., Any]] = {
             "snapshot": self._snapshot,
             "hash": lambda: world.gather((rank, digest(self._reporter.model))),
@@ -117,7 +117,7 @@ class _Process:
             "save": self._reporter.save_own,
             "evaluate": self._reporter.evaluate_own,
             "settle": self._settle,
-            "wait": session.checkpoints.wait,
+            "wait": context.checkpoints.wait,
             "end": self._end,
         }
         self._warnings: queue.SimpleQueue[str] = queue.SimpleQueue()  # Printed by the leader.
@@ -128,7 +128,7 @@ class _Process:
         sharding = shardings.worker_shardings(jax.local_devices(), settings.mesh.data)[0]
         is_flat = world.reduce(run.program.placement.platform == "gpu", any)  # All must send alike.
         replica = ProcessReplica(
-            jax.device_put(node.take_model(session.state), sharding),
+            jax.device_put(node.take_model(context.state), sharding),
             update,
             settings.asynchronous.mode,
             first[rank],
@@ -136,7 +136,7 @@ class _Process:
             passes_count=True,
             shared=run.settings.shared_state,
         )
-        build.compile_ahead(session, replica, gradient_fn)
+        build.compile_ahead(context, replica, gradient_fn)
         self._endpoint = MpiEndpoint(
             world,
             self._group,
@@ -146,7 +146,7 @@ class _Process:
             reuses_buffers=True,
         )
         self._worker = build.make_worker(
-            session,
+            context,
             rank,
             self._group,
             self._cuts,
@@ -170,7 +170,7 @@ class _Process:
         That rank returns the statistics for the run's summary, and the others return None.
         """
         if not self._world.survives_failures:
-            self._session.log.note(
+            self._context.log.note(
                 "mpirun was started without --with-ft ulfm, so the run stops if any process dies"
             )
         self._world.meet()
@@ -185,14 +185,14 @@ class _Process:
         self._world.members = self._survivors
         if self._divergence is not None:
             raise TrainingDivergedError(self._divergence)
-        if self._last_step is not None and self._last_step < self._session.run.settings.steps:
+        if self._last_step is not None and self._last_step < self._context.run.settings.steps:
             raise TrainingInterruptedError(self._last_step)
         return self._measured
 
     def _pulse(self) -> None:
         """Does what must not wait for the device, as all other threads may."""
         self._print_warnings()
-        self._endpoint.stand_in(HANG_WATCHDOGS * self._session.run.settings.watchdog_seconds)
+        self._endpoint.stand_in(HANG_WATCHDOGS * self._context.run.settings.watchdog_seconds)
 
     def _print_warnings(self) -> None:
         while not self._warnings.empty() and self._world.rank == self._group.leader:
@@ -214,7 +214,7 @@ class _Process:
         checkpoint when these tasks are due.
         """
         self._handle_messages()
-        if self._session.terminated.is_set() or self._reporter.stopped_at is not None:
+        if self._context.terminated.is_set() or self._reporter.stopped_at is not None:
             self._counts.close()
         if self._is_leader and self._divergence is None:
             with self._sharing_errors():
@@ -231,7 +231,7 @@ class _Process:
             time.sleep(POLL / 5)
             self._handle_messages()
         if self._last_step is None:
-            step = self._session.run.settings.steps
+            step = self._context.run.settings.steps
             with self._sharing_errors():
                 self._command("settle")
                 parts = self._command("snapshot", LAST_CUT)
@@ -269,7 +269,7 @@ class _Process:
         gradient count, and a log of when its model was read or changed. The other ranks return an
         empty dict.
         """
-        parts, rank, empty = self._cuts.rest(), self._world.rank, node.Model(None, None, None)
+        parts, rank, empty = self._cuts.rest(), self._world.rank, node.NodeModel(None, None, None)
         self._cuts.newest = number
         self._wait_for_worker(lambda: rank in parts and parts[rank].events[-1].number >= number)
         self._reporter.model, gradients, events = parts[rank]
@@ -328,7 +328,7 @@ class _Process:
             match message:
                 case ["gradient", fields]:
                     record = GradientRecord(*fields)
-                    self._reporter.records.append(record._replace(tally=Tally(*record.tally)))
+                    self._reporter.records.append(record._replace(tally=BatchTally(*record.tally)))
                 case ["warning", text]:
                     self._warnings.put(text)
                 case ["stop"]:

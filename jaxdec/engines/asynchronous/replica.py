@@ -13,7 +13,7 @@ import jax.numpy as jnp
 from jaxdec._typing import PyTree
 from jaxdec.config.factories import UPDATES
 from jaxdec.engines.asynchronous.averaging import PLAIN, FlatAverage, PairwiseAverage
-from jaxdec.engines.node import Model
+from jaxdec.engines.node import NodeModel
 from jaxdec.errors import NotFiniteError
 from jaxdec.models.adapters.base import picked, replaced
 
@@ -91,7 +91,7 @@ class Cut(NamedTuple):
     `worker.Cuts` collects one of these from every worker.
     """
 
-    model: Model
+    model: NodeModel
     gradients: int  # The number of gradients that the worker has applied.
     events: Events  # Those since the previous global snapshot. The last is this snapshot.
 
@@ -124,12 +124,12 @@ def _moved_by_mean(
 def updated(
     update: Update,
     shared: Collection[str],
-    model: Model,
+    model: NodeModel,
     grads: PyTree,
     before: PyTree,
     after: PyTree,
     *counters: Any,
-) -> Model:
+) -> NodeModel:
     """Applies a gradient, whose forward pass changed the statistics from `before` to `after`.
 
     Exchanges may meanwhile have changed the `shared` ones. `update` also gets the `counters`.
@@ -137,17 +137,17 @@ def updated(
     if shared:
         changed = (picked(each, shared) for each in (after, before, model.statistics))
         after = replaced(after, moved(*changed))
-    return Model(*update(grads, model.opt_state, model.params, *counters), after)
+    return NodeModel(*update(grads, model.opt_state, model.params, *counters), after)
 
 
 def averaged(
     pairing: PairwiseAverage,
     shared: Collection[str],
-    model: Model,
+    model: NodeModel,
     own: Snapshot,
     other: PyTree,
     has_changed: bool,
-) -> Model:
+) -> NodeModel:
     """Ends an exchange. `has_changed` is whether `model` may differ from its snapshot `own`."""
     if has_changed:
         current = exchanged(model.params, model.statistics, shared)
@@ -161,7 +161,7 @@ def averaged(
 class ModelCopy(NamedTuple):
     """A copy of a model, from which a failed worker restarts."""
 
-    model: Model
+    model: NodeModel
     cut: int  # The number of the latest global snapshot before the copy.
 
 
@@ -190,7 +190,7 @@ class Replica:
 
     def __init__(
         self,
-        model: Model,
+        model: NodeModel,
         update: Update,
         mode: str = "delta",
         gradients: int = 0,
@@ -222,7 +222,7 @@ class Replica:
         return self._gradients
 
     @property
-    def model(self) -> Model:
+    def model(self) -> NodeModel:
         """The current model; its arrays are never changed in place."""
         with self._changed:
             return self._model
@@ -275,7 +275,7 @@ class Replica:
         params = self._exchanged
         return Snapshot(self._message(params, exchange), self._version, params)
 
-    def read(self, number: int) -> Model:
+    def read(self, number: int) -> NodeModel:
         """Returns the current model, so that the worker can compute its next gradient.
 
         The read is logged for replay together with `number`, the index of that gradient.

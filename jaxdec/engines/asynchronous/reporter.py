@@ -17,12 +17,12 @@ from jaxdec.engines.asynchronous.averaging_rate import AveragingRate
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.host_state import Threads
 from jaxdec.engines.asynchronous.replica import KINDS, Cut, Events
-from jaxdec.engines.asynchronous.trace import Mark, Trace, Writer, digest
+from jaxdec.engines.asynchronous.trace import Mark, Trace, TraceWriter, digest
 from jaxdec.engines.asynchronous.worker import Counter, Cuts, GradientRecord
 from jaxdec.errors import TrainingInterruptedError
 from jaxdec.loop.reporter import Reporter, due
 from jaxdec.loop.reporting.metrics import means_by_worker
-from jaxdec.loop.reporting.throughput import Tally
+from jaxdec.loop.reporting.throughput import BatchTally
 from jaxdec.loop.run_context import RunContext
 from jaxdec.workdir.state import TrainState
 
@@ -36,7 +36,7 @@ class AsyncReporter(Reporter):
     gradients count as one step, whichever workers computed them.
 
     Args:
-      session: The run and its outputs.
+      context: The run and its outputs.
       group: The workers.
       cuts: Collects a copy of every worker's model for evaluations and checkpoints.
 
@@ -46,13 +46,13 @@ class AsyncReporter(Reporter):
       stopped_at: The step at which a callback has ended the run, or None.
     """
 
-    def __init__(self, session: RunContext, group: Group, cuts: Cuts):
-        super().__init__(session)
+    def __init__(self, context: RunContext, group: Group, cuts: Cuts):
+        super().__init__(context)
         self._settings, self._n, self._group = self._run.settings, self._run.settings.nodes, group
         self.records: collections.deque[GradientRecord] = collections.deque()
         self.cuts, self._start, self._cut_at = cuts, self.step, self.step
-        self.progress = Progress(self._n, self.step, session.window)
-        self.progress.rotates = shared_data.rotates(self._run.data, session.window)
+        self.progress = GradientCounts(self._n, self.step, context.window)
+        self.progress.rotates = shared_data.rotates(self._run.data, context.window)
         self._watches_shares = not self.progress.rotates
         self._rate = AveragingRate(self._n, self._settings.asynchronous.mode)
         is_apart = isinstance(self._run.processes, Threads)
@@ -61,7 +61,7 @@ class AsyncReporter(Reporter):
         self.stopped_at: int | None = None
         self._window: list[GradientRecord] = []
         self._events = [Events() for _ in range(self._n)]  # Those since the last checkpoint.
-        self._writer = None if session.folder is None else Writer(session.folder)
+        self._writer = None if context.folder is None else TraceWriter(context.folder)
 
     def take_over(self, known: Sequence[int]) -> None:
         """Starts writing the run's logs from this process, because the previous writer has died.
@@ -72,7 +72,7 @@ class AsyncReporter(Reporter):
         self.progress.gradients = list(known)
         step = self.progress.total // self._n
         self.step = self.saved = self._cut_at = step
-        self.session.log.take_over(step)
+        self.context.log.take_over(step)
 
     def watch(self) -> None:
         """Logs, evaluates and saves whatever is due. Call it periodically during training."""
@@ -121,7 +121,7 @@ class AsyncReporter(Reporter):
         self._check_shares()
         rates = self.progress.rates()
         return {
-            **self.session.throughput.summary(sum(rates) / self._n),
+            **self.context.throughput.summary(sum(rates) / self._n),
             "bytes_sent_per_node_per_step": self._sent()
             / (self.stopped_at or self._settings.steps),
             "workers": self._n,
@@ -179,13 +179,13 @@ class AsyncReporter(Reporter):
         if not self._window:
             return
         # The workers time themselves, because records arrive in bursts after an evaluation.
-        tally = functools.reduce(Tally.plus, (each.tally for each in self._window))
+        tally = functools.reduce(BatchTally.plus, (each.tally for each in self._window))
         alive = 1 - len(self._group.lost) / self._n
         rate = alive * tally.batches / max(tally.seconds, 1e-9)
         tally = tally._replace(seconds=tally.seconds / self._n, waited=tally.waited / self._n)
-        speed = self.session.throughput.lap(tally, rate)
+        speed = self.context.throughput.lap(tally, rate)
         speed["averages_per_step"] = float(np.mean([each.averages for each in self._window]))
-        self.session.log.record(step, speed | means(self._window, self._n))
+        self.context.log.record(step, speed | means(self._window, self._n))
         self._window = []
 
     def report(self, parts: Mapping[int, Cut], saves: bool = False) -> None:
@@ -283,7 +283,7 @@ def means(gradients: Sequence[Any], workers: int) -> dict[str, Any]:
     return {"staleness": staleness} | means_by_worker(*of_each, workers)
 
 
-class Progress:
+class GradientCounts:
     """Counts applied gradients, their staleness, and pairwise model averages.
 
     The counts are saved with each checkpoint.

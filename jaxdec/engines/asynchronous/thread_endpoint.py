@@ -11,7 +11,7 @@ from jaxdec.engines.asynchronous.worker import POLL
 from jaxdec.errors import PeerLostError
 
 
-class Request:
+class ThreadRequest:
     """A request to exchange models, whose sender waits for the reply on the queue `answers`."""
 
     def __init__(self, exchange: int, params: PyTree, cut: int):
@@ -29,7 +29,7 @@ class Request:
         return jax.device_put(self._params, self.sharding)
 
 
-class Endpoint:
+class ThreadEndpoint:
     """Exchanges models with other worker threads through queues. Implements `worker.Endpoint`.
 
     Args:
@@ -42,7 +42,7 @@ class Endpoint:
     def __init__(
         self,
         worker: int,
-        inboxes: Sequence["queue.SimpleQueue[Request]"],
+        inboxes: Sequence["queue.SimpleQueue[ThreadRequest]"],
         sharding: Sharding,
         deadline: float,
     ):
@@ -66,7 +66,7 @@ class Endpoint:
         Raises:
           PeerLostError: `peer` did not answer in time.
         """
-        request = Request(exchange, params, cut)
+        request = ThreadRequest(exchange, params, cut)
         self._inboxes[peer].put(request)
         try:
             answer, newest = request.answers.get(timeout=self._deadline)
@@ -76,7 +76,7 @@ class Endpoint:
             ) from None
         return jax.device_put(answer, self._sharding), newest
 
-    def next_request(self) -> Request | None:
+    def next_request(self) -> ThreadRequest | None:
         """Returns the oldest pending request from a neighbour to exchange models.
 
         Returns None if no request arrives within `POLL` seconds.
@@ -97,11 +97,13 @@ class Endpoint:
         raise why
 
 
-def connect(workers: int, shardings: Sequence[Sharding], deadline: float) -> list[Endpoint]:
-    """Returns one `Endpoint` per worker thread, through which it swaps models with the others.
+def connect(workers: int, shardings: Sequence[Sharding], deadline: float) -> list[ThreadEndpoint]:
+    """Returns one `ThreadEndpoint` per worker thread, through which it swaps models.
 
     `workers` is the number of workers. `shardings` say where received models are placed, and are
     assigned to the workers round-robin. `deadline` is the reply timeout in seconds.
     """
-    inboxes: list[queue.SimpleQueue[Request]] = [queue.SimpleQueue() for _ in range(workers)]
-    return [Endpoint(i, inboxes, shardings[i % len(shardings)], deadline) for i in range(workers)]
+    inboxes: list[queue.SimpleQueue[ThreadRequest]] = [queue.SimpleQueue() for _ in range(workers)]
+    return [
+        ThreadEndpoint(i, inboxes, shardings[i % len(shardings)], deadline) for i in range(workers)
+    ]

@@ -20,7 +20,7 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec.config import serialization
 from jaxdec.engines.asynchronous.replica import Events
-from jaxdec.engines.node import Model
+from jaxdec.engines.node import NodeModel
 from jaxdec.migration import runs as migration
 from jaxdec.models.adapters.base import is_key
 from jaxdec.storage import as_checkpoint_error
@@ -88,7 +88,7 @@ class Trace:
 
     def save(self, folder: storage.Path) -> None:
         """Writes this event log atomically to `folder`/trace_N.npz, where N is its first step."""
-        Writer(folder).append(self)
+        TraceWriter(folder).append(self)
 
     def encode(self, earlier: int) -> bytes:
         """Returns the content of a file whose events follow those of `earlier` other files."""
@@ -113,7 +113,7 @@ class Trace:
         return file.getvalue()
 
 
-class Writer:
+class TraceWriter:
     """Writes a segment's trace in pieces, so that a checkpoint's cost does not grow with the run.
 
     The newest piece is trace_N.npz. It records how many earlier ones are in the folder traces/.
@@ -205,7 +205,7 @@ def config_of(trace: Trace) -> ConfigDict:
     return serialization.to_config(trace.config)
 
 
-def digest(model: Model) -> str:
+def digest(model: NodeModel) -> str:
     """Returns the SHA-256 of a model's parameters, optimizer state and batch statistics."""
     found = hashlib.sha256()
     for leaf in jax.tree.leaves(model):

@@ -39,32 +39,32 @@ def train_run(run: Run, folder: storage.Path | None) -> Store:
     return store
 
 
-def train(session: RunContext) -> dict[str, Any]:
+def train(context: RunContext) -> dict[str, Any]:
     """Trains with asynchronous workers, and returns throughput and staleness statistics.
 
     The run computes `config.steps` × `config.nodes` gradients in total, each on whichever worker is
     free. The workers are threads of this process.
     """
-    run, settings = session.run, session.run.settings
+    run, settings = context.run, context.run.settings
     group = Group(graph.pairs(run.program.topology))
     cuts = Cuts(group)
-    reporter = AsyncReporter(session, group, cuts)
+    reporter = AsyncReporter(context, group, cuts)
     every = shardings.worker_shardings(jax.local_devices(), settings.mesh.data)
     update, gradient_fn = build.make_update_fn(run.program), node.make_gradient_fn(run.program)
     first = reporter.progress.gradients
     make_replica = functools.partial(build.replica, is_flat=isinstance(run.processes, Threads))
     replicas = [
-        make_replica(run.settings, update, session.state, i, first[i], every[i % len(every)])
+        make_replica(run.settings, update, context.state, i, first[i], every[i % len(every)])
         for i in group.workers
     ]
     deadline = max(DEADLINE, settings.watchdog_seconds)
     endpoints = thread_endpoint.connect(settings.nodes, every, deadline)
     for replica in replicas[: len(every)]:
-        build.compile_ahead(session, replica, gradient_fn)
-    record, warn = reporter.records.append, session.log.note
+        build.compile_ahead(context, replica, gradient_fn)
+    record, warn = reporter.records.append, context.log.note
     workers = [
         build.make_worker(
-            session, i, group, cuts, replicas[i], endpoints[i], gradient_fn, record, warn
+            context, i, group, cuts, replicas[i], endpoints[i], gradient_fn, record, warn
         )
         for i in group.workers
     ]
@@ -74,7 +74,7 @@ def train(session: RunContext) -> dict[str, Any]:
 
     def watch() -> None:
         reporter.watch()
-        if session.terminated.is_set() or reporter.stopped_at is not None:
+        if context.terminated.is_set() or reporter.stopped_at is not None:
             tickets.close()
 
     try:
@@ -102,16 +102,16 @@ class Rejoining:
     ):
         self._worker, self._replicas, self._warn = worker, replicas, warn
         self._neighbour = group.neighbours(worker)[0]
-        self._joining = worker  # Numbers the restarts, uniquely across workers.
+        self._next_restart_id = worker  # No two workers use the same id.
 
     def __call__(self, error: Exception) -> None:
         self._warn(
             f"worker {self._worker} failed and restarts from the model of worker "
             f"{self._neighbour}: {error!r}"
         )
-        lent = self._replicas[self._neighbour].lend(self._joining)
-        self._replicas[self._worker].join(self._joining, lent)
-        self._joining += len(self._replicas)
+        lent = self._replicas[self._neighbour].lend(self._next_restart_id)
+        self._replicas[self._worker].join(self._next_restart_id, lent)
+        self._next_restart_id += len(self._replicas)
 
 
 def _last_parts(replicas: Sequence[Replica]) -> dict[int, Cut]:

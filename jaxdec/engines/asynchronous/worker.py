@@ -12,19 +12,19 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.replica import Cut, Replica, Snapshot
-from jaxdec.engines.node import Model
+from jaxdec.engines.node import NodeModel
 from jaxdec.errors import NotFiniteError, PeerLostError
-from jaxdec.loop.reporting.throughput import Tally
+from jaxdec.loop.reporting.throughput import BatchTally
 
 # (model, batch, number of the gradient) → (metrics, gradient, batch statistics).
-Gradient = Callable[[Model, PyTree, int], tuple[PyTree, PyTree, PyTree]]
+Gradient = Callable[[NodeModel, PyTree, int], tuple[PyTree, PyTree, PyTree]]
 # Seconds between a thread's checks whether the run has ended.
 POLL = 0.05
 # The number of the final global snapshot.
 LAST_CUT = 2**62
 
 
-class Request(Protocol):
+class ExchangeRequest(Protocol):
     """A neighbour's request to exchange and average models with this worker."""
 
     exchange: int
@@ -64,7 +64,7 @@ class Endpoint(Protocol):
           PeerLostError: The peer did not answer.
         """
 
-    def next_request(self) -> Request | None:
+    def next_request(self) -> ExchangeRequest | None:
         """Returns the oldest pending request from a neighbour to exchange models.
 
         Returns None if no request arrives within `POLL` seconds.
@@ -104,7 +104,9 @@ class GradientRecord(NamedTuple):
     staleness: int  # Gradients that any worker applied while this one was computed.
     metrics: PyTree
     seconds: float  # The `time.monotonic` at which it was applied.
-    tally: Tally = Tally()  # Its batch, and the worker's time since the gradient before it.
+    tally: BatchTally = (
+        BatchTally()
+    )  # Its batch, and the worker's time since the gradient before it.
     averages: int = 0  # The worker's completed exchanges in that time.
 
 
@@ -234,7 +236,7 @@ class Worker:
     warn: Callable[[str], None] = lambda message: None
     rejoin: Callable[[Exception], None] = _raise
     seed: int = 0
-    count_work: Callable[[PyTree], Tally] = lambda batch: Tally(batches=1)
+    count_work: Callable[[PyTree], BatchTally] = lambda batch: BatchTally(batches=1)
 
     def __post_init__(self) -> None:
         self.computed = threading.Event()  # Set when `compute` has ended.
@@ -285,7 +287,7 @@ class Worker:
 
     def _compute_gradient(
         self, batches: Iterator[PyTree], number: int, tickets: Counter
-    ) -> tuple[Tally, int, tuple[PyTree, PyTree, PyTree]]:
+    ) -> tuple[BatchTally, int, tuple[PyTree, PyTree, PyTree]]:
         """Computes this worker's `number`-th gradient on the next batch.
 
         Returns `(tally, count, (metrics, gradient, batch statistics))`. The tally's seconds are

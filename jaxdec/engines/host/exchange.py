@@ -17,7 +17,7 @@ import numpy as np
 
 from jaxdec.distributed.transport import FIRST_TAG, IDLE_SLEEP, MAX_SLEEP, MIN_SLEEP, Transfer
 from jaxdec.distributed.world import World, ring_reduce
-from jaxdec.engines.host.rounds import Rounds
+from jaxdec.engines.host.rounds import NeighbourTable
 
 T = TypeVar("T")
 IN_FLIGHT = 2  # Concurrent sends. With more, the first bucket would arrive as late as the last.
@@ -27,7 +27,7 @@ Arrived = Future[list[np.ndarray]]
 BucketProtocol = Iterator[list[Transfer]]
 
 
-class Exchange:
+class BackgroundExchange:
     """A context manager whose background thread exchanges arrays with a node's neighbours.
 
     The model is sent in buckets, which are groups of parameters packed into one flat array.
@@ -39,7 +39,9 @@ class Exchange:
       steps: The number of steps of the run. The thread expects no messages for later steps.
     """
 
-    def __init__(self, world: World, rounds: Rounds, like: Sequence[np.ndarray], steps: int):
+    def __init__(
+        self, world: World, rounds: NeighbourTable, like: Sequence[np.ndarray], steps: int
+    ):
         self.world, self._transport = world, world.transport
         self._rounds, self._like, self._steps = rounds, like, steps
         self._active: list[tuple[BucketProtocol, list[Transfer]]] = []
@@ -55,7 +57,7 @@ class Exchange:
         self._newest: tuple[Arrived, float] = Future(), 0.0  # A collective and its start time.
         self._seconds = 0.0  # The duration of the collective that finished last.
 
-    def __enter__(self) -> "Exchange":
+    def __enter__(self) -> "BackgroundExchange":
         self.world.meet()  # Heartbeats are expected from here on.
         self._thread: Future[Any] = self._executor.submit(self._run)
         return self

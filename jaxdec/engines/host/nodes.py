@@ -20,10 +20,10 @@ from jaxdec import data
 from jaxdec._typing import PyTree
 from jaxdec.distributed.placement import REPLICATED
 from jaxdec.engines.host import steps
-from jaxdec.engines.host.exchange import Exchange
-from jaxdec.engines.host.rounds import Rounds
+from jaxdec.engines.host.exchange import BackgroundExchange
+from jaxdec.engines.host.rounds import NeighbourTable
 from jaxdec.engines.host.stages import AXIS, StagedProgram
-from jaxdec.engines.node import Model, make_gradient_fn
+from jaxdec.engines.node import NodeModel, make_gradient_fn
 from jaxdec.run.program import Program
 from jaxdec.run.step import make_node_step, shared_key
 from jaxdec.run.tasks.objective import WEIGHT
@@ -43,7 +43,7 @@ class BucketedNode:
       like: For each bucket, an array with the shape and dtype of the data to receive.
     """
 
-    def __init__(self, program: Program, rank: int, model: Model):
+    def __init__(self, program: Program, rank: int, model: NodeModel):
         self._stepper, self.rounds = steps.stepper(program, rank, model.params, model.opt_state)
         self._gradient = functools.partial(make_gradient_fn(program), rank)
         self._statistics, self.like = model.statistics, self._stepper.like
@@ -53,11 +53,11 @@ class BucketedNode:
         """The bytes sent, as a fraction of the bytes before compression."""
         return self._stepper.wire_share
 
-    def model(self) -> Model:
+    def model(self) -> NodeModel:
         """Returns the current model. The next step may reuse the memory of its arrays."""
-        return Model(self._stepper.params, self._stepper.opt_state, self._statistics)
+        return NodeModel(self._stepper.params, self._stepper.opt_state, self._statistics)
 
-    def begin(self, exchange: Exchange, step: int) -> None:
+    def begin(self, exchange: BackgroundExchange, step: int) -> None:
         """Prepares to train from `step` on, and starts any transfers that this step needs.
 
         `exchange` is the background thread that sends and receives arrays over MPI.
@@ -66,7 +66,7 @@ class BucketedNode:
 
     def step(self, step: int, batch: data.Batch) -> dict[str, jax.Array]:
         """Trains on one batch, and returns the metrics."""
-        model = Model(self._stepper.params, None, self._statistics)
+        model = NodeModel(self._stepper.params, None, self._statistics)
         metrics, grads, self._statistics = self._gradient(model, batch, step)
         del model
         self._stepper.take(step, grads, metrics.get(WEIGHT, 1.0))
@@ -86,8 +86,8 @@ class StagedNode:
     like: tuple[np.ndarray, ...] = ()
     wire_share = 1.0
 
-    def __init__(self, program: Program, rank: int, model: Model):
-        self._program, self.rounds = program, Rounds(program.topology, rank)
+    def __init__(self, program: Program, rank: int, model: NodeModel):
+        self._program, self.rounds = program, NeighbourTable(program.topology, rank)
         # Whole arrays are sent, so gossip does not have to know how they are sharded.
         self._gossip = dataclasses.replace(program.gossip, specs=None)
         mesh = program.placement.mesh
@@ -103,12 +103,12 @@ class StagedNode:
         self._threads = ThreadPoolExecutor(1 if sync is None else sync.fragments)
         self._pending: dict[int, Future[PyTree]] = {}  # By the step that applies the result.
 
-    def model(self) -> Model:
+    def model(self) -> NodeModel:
         if self._mesh is not None:  # An evaluation must not use the devices at the same time.
             wait(self._pending.values())
-        return Model(self._state.params, self._state.opt_state, self._state.statistics)
+        return NodeModel(self._state.params, self._state.opt_state, self._state.statistics)
 
-    def begin(self, exchange: Exchange, step: int) -> None:
+    def begin(self, exchange: BackgroundExchange, step: int) -> None:
         self._exchange = exchange
         counter = self._placement.replicate(np.int32(step), REPLICATED)
         self._state = dataclasses.replace(self._state, step=counter)

@@ -11,7 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import jax
 import numpy as np
 
-from jaxdec.engines.host.exchange import Exchange
+from jaxdec.engines.host.exchange import BackgroundExchange
 from jaxdec.engines.host.nodes import Node
 from jaxdec.engines.node import host_state
 from jaxdec.errors import TrainingInterruptedError
@@ -40,10 +40,10 @@ class Reports:
     because two threads cannot safely launch collectives on the same devices.
     """
 
-    def __init__(self, session: RunContext, reporter: Reporter, exchange: Exchange):
-        self._session, self._reporter, self._exchange = session, reporter, exchange
-        sync = session.run.settings.sync
-        self._in_background = sync is not None and session.run.program.placement.mesh is None
+    def __init__(self, context: RunContext, reporter: Reporter, exchange: BackgroundExchange):
+        self._context, self._reporter, self._exchange = context, reporter, exchange
+        sync = context.run.settings.sync
+        self._in_background = sync is not None and context.run.program.placement.mesh is None
         self._snapshot_every, self._snapshot_at = 1 if sync is None else sync.every, reporter.step
         self._thread = ThreadPoolExecutor(1)
         self._copies: collections.deque[Future[None]] = collections.deque()
@@ -60,7 +60,7 @@ class Reports:
 
     def _give_way(self) -> None:
         """Lets model exchanges go before an evaluation's traffic, unless the run must end."""
-        if not self._session.terminated.is_set():
+        if not self._context.terminated.is_set():
             self._exchange.give_way()
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
@@ -94,7 +94,7 @@ class Reports:
             else:
                 stops = self._record(reporter, metrics_since, node)
                 if state is None and (stops or reporter.due.saves or reporter.due.evaluates):
-                    unsaved = not (stops or reporter.due.saves or self._session.callbacks)
+                    unsaved = not (stops or reporter.due.saves or self._context.callbacks)
                     model = node.model()._replace(opt_state=None) if unsaved else node.model()
                     state = host_state(model, reporter.step)
                 self._keep(reporter, state, sent, stops)
@@ -107,7 +107,7 @@ class Reports:
         A copy is needed for background evaluations and checkpoints, and for rolling training back
         after a process dies. `stops` is True if the run ends early at this step.
         """
-        step, due, snapshots = self._reporter.step, self._reporter.due, self._session.snapshots
+        step, due, snapshots = self._reporter.step, self._reporter.due, self._context.snapshots
         is_kept = stops or due.saves or due.evaluates
         is_stale = step - self._snapshot_at >= self._snapshot_every
         if not ((is_kept and self._in_background) or (snapshots and (is_kept or is_stale))):
@@ -175,7 +175,7 @@ class Reports:
         series = {name: np.array([each[name] for each in metrics]) for name in metrics[0]}
         own = (
             series,
-            self._session.terminated.is_set(),
+            self._context.terminated.is_set(),
             reporter.clock.waited,
             reporter.timer.is_due,
         )
@@ -183,8 +183,8 @@ class Reports:
         if any(overdue) and not reporter.due.saves and self._save_at < reporter.step:
             with self._step_lock:
                 self._save_at = self._step_ahead()
-        if self._session.snapshots is not None:
-            self._session.snapshots.confirm(reporter.step)
+        if self._context.snapshots is not None:
+            self._context.snapshots.confirm(reporter.step)
         reporter.window.extend(
             {name: [float(node[name][i]) for node in by_node] for name in sorted(series)}
             for i in range(len(metrics))
@@ -201,10 +201,10 @@ class Reports:
         run is interrupted at this step.
         """
         if state is not None:
-            total = sent * reporter.step * self._session.run.traffic.relative_traffic(reporter.step)
+            total = sent * reporter.step * self._context.run.traffic.relative_traffic(reporter.step)
             reporter.save_and_evaluate(state, total, stops)
-        if stops or reporter.is_stopped or reporter.step == self._session.run.settings.steps:
-            self._session.checkpoints.wait()
+        if stops or reporter.is_stopped or reporter.step == self._context.run.settings.steps:
+            self._context.checkpoints.wait()
             self._exchange.world.meet()  # Heartbeats continue until every process is done.
         if reporter.is_stopped:
             raise _StoppedError

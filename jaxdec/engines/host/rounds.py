@@ -26,14 +26,14 @@ class Route(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True)
-class Rounds:
+class NeighbourTable:
     """Looks up the neighbours that a node sends to and receives from at a step, and their weights.
 
     Each weight is reported as a pair. The second entry is the mixing weight that this node gives to
     the received model. The first holds that weight for all nodes, here as one shared number.
 
     >>> import jaxdec
-    >>> rounds = Rounds(jaxdec.topology.one_peer_exponential(4), node=0)
+    >>> rounds = NeighbourTable(jaxdec.topology.one_peer_exponential(4), node=0)
     >>> [(route.source, route.targets, route.weight) for route in rounds.routes(step=1)]
     [(2, (2,), (0.5, 0.5))]
     >>> rounds.weights(1)

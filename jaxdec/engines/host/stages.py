@@ -18,7 +18,7 @@ from jax.extend import core
 from jaxdec._typing import PyTree
 from jaxdec.distributed import messages
 from jaxdec.engines.host import buckets
-from jaxdec.engines.host.exchange import Exchange
+from jaxdec.engines.host.exchange import BackgroundExchange
 from jaxdec.errors import ConfigError
 from jaxdec.xla import compiler, donation, internals
 from jaxdec.xla.jaxpr_edit import as_function
@@ -49,7 +49,7 @@ class _InFlight(NamedTuple):
     position: int
 
 
-class _Stage(NamedTuple):
+class _JaxprStage(NamedTuple):
     """A group of jaxpr equations, as a function together with its input and output variables."""
 
     function: Callable[..., Sequence[Any]]
@@ -78,7 +78,7 @@ class StagedProgram:
     def __init__(
         self,
         closed: core.ClosedJaxpr,
-        exchange: Exchange,
+        exchange: BackgroundExchange,
         donated: int = 0,
         lane: int = 0,
         compiler_options: compiler.Options | None = None,
@@ -92,7 +92,7 @@ class StagedProgram:
         borrowed = {*jaxpr.constvars, *jaxpr.invars[donated:]}
         borrowed.update(v for x in jaxpr.eqns if _communicates(x) for v in x.outvars)
         needed = set(variables(jaxpr.outvars))
-        self._stages: list[_Stage] = []
+        self._stages: list[_JaxprStage] = []
         for group in reversed(_repeat_broadcasts(_schedule(jaxpr.eqns))):
             if _communicates(group[0]):
                 inputs = [v for each in group for v in each.invars]
@@ -101,14 +101,14 @@ class StagedProgram:
             else:
                 inputs, outputs = free_inputs(group), [v for v in outputs_of(group) if v in needed]
                 reused = _reusable(inputs, outputs, needed | borrowed)
-                jitted = donation.Jit(
+                jitted = donation.CheckedJit(
                     as_function(jaxpr, group, inputs, outputs),
                     donate_argnums=[i for i, v in enumerate(inputs) if v in reused],
                     compiler_options=compiler_options,
                 )
                 function = functools.partial(_launch, jitted)
             last_uses = set(variables(inputs)) - needed
-            self._stages.insert(0, _Stage(function, inputs, outputs, last_uses))
+            self._stages.insert(0, _JaxprStage(function, inputs, outputs, last_uses))
             needed |= last_uses
 
     def __call__(self, *args: Any) -> list[Any]:
@@ -201,7 +201,9 @@ def _start(send: Callable[[np.ndarray], Callable[[], np.ndarray]], *operands: An
     return results
 
 
-def _all_gather(exchange: Exchange, lane: int, params: dict[str, Any], x: Any) -> list[_InFlight]:
+def _all_gather(
+    exchange: BackgroundExchange, lane: int, params: dict[str, Any], x: Any
+) -> list[_InFlight]:
     """Starts sending `x` straight to each other node. `params` are those of `lax.all_gather`."""
     n, rank, x = exchange.world.size, exchange.world.rank, jnp.asarray(x)
     received = {rank: _InFlight(lambda: [x], 0)}
@@ -219,7 +221,7 @@ def _all_gather(exchange: Exchange, lane: int, params: dict[str, Any], x: Any) -
 
 
 def _all_to_all(
-    exchange: Exchange, lane: int, params: list[dict[str, Any]], *operands: Any
+    exchange: BackgroundExchange, lane: int, params: list[dict[str, Any]], *operands: Any
 ) -> list[_InFlight]:
     """Starts sending piece j of each operand to node j. `params` are those of `lax.all_to_all`."""
     n, rank = exchange.world.size, exchange.world.rank

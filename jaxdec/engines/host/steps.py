@@ -25,9 +25,9 @@ from jaxdec.engines.encoding import Weight
 from jaxdec.engines.host import buckets
 from jaxdec.engines.host.buckets import Buckets
 from jaxdec.engines.host.compression import Compressor
-from jaxdec.engines.host.exchange import Exchange
-from jaxdec.engines.host.rounds import Rounds
-from jaxdec.gossip import Delivered
+from jaxdec.engines.host.exchange import BackgroundExchange
+from jaxdec.engines.host.rounds import NeighbourTable
+from jaxdec.gossip import PrecomputedGossip
 from jaxdec.gossip.packing import unravel
 from jaxdec.run.optimizer import infinite_entries
 from jaxdec.run.program import Program
@@ -35,8 +35,8 @@ from jaxdec.run.step import shared_key
 from jaxdec.xla import donation
 
 
-def _delivered(settings: Settings, delta: PyTree = None) -> Delivered:
-    return Delivered(topology.isolated(settings.nodes), delta=delta)
+def _delivered(settings: Settings, delta: PyTree = None) -> PrecomputedGossip:
+    return PrecomputedGossip(topology.isolated(settings.nodes), delta=delta)
 
 
 def _clipping(norm: float) -> Callable[[PyTree], PyTree]:
@@ -64,7 +64,7 @@ class GossipStepper:
     """
 
     def __init__(self, program: Program, node: int, params: PyTree, opt_state: PyTree):
-        self._program, self._rounds = program, Rounds(program.topology, node)
+        self._program, self._rounds = program, NeighbourTable(program.topology, node)
         self._buckets = Buckets(params)
         states = self._buckets.split_state(program.tx, opt_state)
         parts = list(zip(states, self._buckets.split(params), strict=True))
@@ -82,7 +82,9 @@ class GossipStepper:
             self._algorithm = dataclasses.replace(program.algorithm, settings=settings)
         self._message = jax.jit(self._make_message, static_argnames=("number", "is_mean"))
         static = ("number", "weights", "is_mean")
-        self._step = donation.Jit(self._take_bucket, static_argnames=static, donate_argnums=1)
+        self._step = donation.CheckedJit(
+            self._take_bucket, static_argnames=static, donate_argnums=1
+        )
         self._own: list[list[jax.Array]] = []
         self._arrived: list[Future[list[np.ndarray]]] = []
         self._compressor = Compressor() if program.settings.wire_compression else None
@@ -120,7 +122,7 @@ class GossipStepper:
         ]
         return [buckets.ravel([np.empty(x.shape, x.dtype) for x in pieces]) for pieces in made]
 
-    def begin(self, exchange: Exchange, step: int) -> None:
+    def begin(self, exchange: BackgroundExchange, step: int) -> None:
         self._exchange = exchange
         self._own, self._arrived = [], []
         is_mean = self._rounds.is_mean(step)
@@ -234,9 +236,9 @@ class AllReduceStepper:
     def __init__(self, program: Program, params: PyTree, opt_state: PyTree):
         self._program, self._buckets = program, Buckets(params)
         self.params, self.opt_state = jax.tree.map(jnp.copy, (params, opt_state))
-        self._update = donation.Jit(self._step, donate_argnums=(1, 2))
+        self._update = donation.CheckedJit(self._step, donate_argnums=(1, 2))
 
-    def begin(self, exchange: Exchange, step: int) -> None:
+    def begin(self, exchange: BackgroundExchange, step: int) -> None:
         del step
         self._exchange = exchange
 
@@ -265,13 +267,13 @@ class AllReduceStepper:
 
 def stepper(
     program: Program, node: int, params: PyTree, opt_state: PyTree
-) -> tuple[AllReduceStepper | GossipStepper, Rounds]:
+) -> tuple[AllReduceStepper | GossipStepper, NeighbourTable]:
     """Creates the two objects that the node with index `node` needs to take optimizer steps.
 
-    The first holds `params` and `opt_state`, and applies updates to them. The second, a `Rounds`,
-    tells which neighbours the node sends to and receives from at each step.
+    The first holds `params` and `opt_state`, and applies updates to them. The second, a
+    `NeighbourTable`, tells which neighbours the node sends to and receives from at each step.
     """
     if program.settings.algorithm.name == "allreduce":
         complete = topology.complete(program.settings.nodes)
-        return AllReduceStepper(program, params, opt_state), Rounds(complete, node)
-    return GossipStepper(program, node, params, opt_state), Rounds(program.topology, node)
+        return AllReduceStepper(program, params, opt_state), NeighbourTable(complete, node)
+    return GossipStepper(program, node, params, opt_state), NeighbourTable(program.topology, node)

@@ -9,7 +9,7 @@ import jax
 
 from jaxdec import storage
 from jaxdec.distributed.world import World
-from jaxdec.engines.host.exchange import Exchange
+from jaxdec.engines.host.exchange import BackgroundExchange
 from jaxdec.engines.host.nodes import BucketedNode, Node, StagedNode
 from jaxdec.engines.host.reports import Reports
 from jaxdec.engines.mpi import trainer as mpi
@@ -41,26 +41,26 @@ def train_run(run: Run, folder: storage.Path | None) -> Store:
     )
 
 
-def train(session: RunContext, world: World) -> dict[str, Any]:
+def train(context: RunContext, world: World) -> dict[str, Any]:
     """Trains this process's node, and returns throughput and traffic figures for the summary."""
-    run, steps, snapshots = session.run, session.run.settings.steps, session.snapshots
-    if snapshots is None and run.settings.elastic and session.folder is not None:
-        session = dataclasses.replace(session, snapshots=Snapshots())  # To save after an outage.
-    reporter = Reporter(session)
+    run, steps, snapshots = context.run, context.run.settings.steps, context.snapshots
+    if snapshots is None and run.settings.elastic and context.folder is not None:
+        context = dataclasses.replace(context, snapshots=Snapshots())  # To save after an outage.
+    reporter = Reporter(context)
     start, (gossip_bytes, other_bytes) = reporter.step, _bytes_sent(run.traffic)
     if snapshots is not None and snapshots.lost and start > 0:
         # The dead processes may have taken parts of the earlier checkpoints with them.
-        reporter.save(start, snapshots.states.get(start, session.state), session.window)
-        session.checkpoints.wait()
+        reporter.save(start, snapshots.states.get(start, context.state), context.window)
+        context.checkpoints.wait()
     sent = gossip_bytes + other_bytes
     reporter.catch_up(sent * start * run.traffic.relative_traffic(start))
     if start < steps and not reporter.is_stopped:
-        node = _make_node(session, start)
-        batches = DataOrder(run.data, start, session.position).batches()
+        node = _make_node(context, start)
+        batches = DataOrder(run.data, start, context.position).batches()
         with (
-            _saving_after_outage(session, reporter),
-            Exchange(world, node.rounds, node.like, steps) as exchange,
-            Reports(session, reporter, exchange) as reports,
+            _saving_after_outage(context, reporter),
+            BackgroundExchange(world, node.rounds, node.like, steps) as exchange,
+            Reports(context, reporter, exchange) as reports,
         ):
             node.begin(exchange, start)
             metrics = None
@@ -71,14 +71,14 @@ def train(session: RunContext, world: World) -> dict[str, Any]:
                 sent = gossip_bytes * node.wire_share + other_bytes
                 reports.after_step(node, metrics, sent)
     return {
-        **session.throughput.summary(reporter.clock.steps_per_second),
+        **context.throughput.summary(reporter.clock.steps_per_second),
         "bytes_sent_per_node_per_step": sent * run.traffic.relative_traffic(steps),
         **({} if snapshots is None else {"workers_lost": snapshots.lost}),
     }
 
 
 @contextlib.contextmanager
-def _saving_after_outage(session: RunContext, reporter: Reporter) -> Iterator[None]:
+def _saving_after_outage(context: RunContext, reporter: Reporter) -> Iterator[None]:
     """Saves an elastic run's copies of the state if a network outage ends the `with` block.
 
     The processes can no longer agree on a step. Their oldest copies are at most one copy apart, so
@@ -87,22 +87,22 @@ def _saving_after_outage(session: RunContext, reporter: Reporter) -> Iterator[No
     try:
         yield
     except PeerTimeoutError:
-        if session.snapshots is not None and isinstance(session.checkpoints, NodeCheckpoints):
-            session.log.flush()
-            oldest = sorted(session.snapshots.states.items())[:2]
+        if context.snapshots is not None and isinstance(context.checkpoints, NodeCheckpoints):
+            context.log.flush()
+            oldest = sorted(context.snapshots.states.items())[:2]
             sound = {step: x for step, x in oldest if not reporter.failures.damage(x)}
-            session.checkpoints.save_alone(sound, session.run.program.model.dtypes)
+            context.checkpoints.save_alone(sound, context.run.program.model.dtypes)
         raise
 
 
-def _make_node(session: RunContext, step: int) -> Node:
-    """Creates the object that trains this process's node, starting from `session.state`.
+def _make_node(context: RunContext, step: int) -> Node:
+    """Creates the object that trains this process's node, starting from `context.state`.
 
-    The device arrays of `session.state` are deleted, so that the model is not held twice.
+    The device arrays of `context.state` are deleted, so that the model is not held twice.
     """
-    run, model = session.run, take_model(session.state)
-    if session.snapshots is not None:
-        session.snapshots.states[step] = host_state(model, step, copy=True)
+    run, model = context.run, take_model(context.state)
+    if context.snapshots is not None:
+        context.snapshots.states[step] = host_state(model, step, copy=True)
     is_bucketed = run.settings.is_bucketed and not run.program.gossip.slices_means
     kind = BucketedNode if is_bucketed else StagedNode
     return kind(run.program, run.program.own_nodes[0], model)

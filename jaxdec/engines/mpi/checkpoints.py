@@ -21,7 +21,7 @@ from jaxdec.errors import CheckpointError
 from jaxdec.storage import as_checkpoint_error, retried
 from jaxdec.workdir import array_names, checksums, per_node, stored
 from jaxdec.workdir.checkpoint import Checkpoints, Window
-from jaxdec.workdir.per_node import Manifest, Part
+from jaxdec.workdir.per_node import Manifest, NodePart
 from jaxdec.workdir.state import TrainState
 from jaxdec.workdir.stored_arrays import place
 
@@ -165,7 +165,7 @@ def _remove(workdir: storage.Path, first: int, *, manifests: bool) -> None:
                 _remove_part(workdir, part, manifests=manifests)
 
 
-def _remove_part(workdir: storage.Path, part: Part, *, manifests: bool) -> None:
+def _remove_part(workdir: storage.Path, part: NodePart, *, manifests: bool) -> None:
     folder = per_node.folder_of(workdir, part.node)
     if manifests:
         (folder / checksums.FOLDER / f"{part.step}.0.json").unlink(missing_ok=True)
@@ -330,7 +330,9 @@ def find_latest(
 
     def choose() -> tuple[int, Sequence[tuple[int | None, list[int]]], bool]:
         seen = {
-            rank: [Part(step, node, done, Manifest(*fields)) for step, node, done, fields in parts]
+            rank: [
+                NodePart(step, node, done, Manifest(*fields)) for step, node, done, fields in parts
+            ]
             for rank, _, _, parts in reports
         }
         every = [part for parts in seen.values() for part in parts]

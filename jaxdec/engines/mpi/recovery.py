@@ -15,7 +15,7 @@ from jaxdec.data.sources import UserData
 from jaxdec.distributed.world import World
 from jaxdec.engines.mpi.processes import MpiProcesses
 from jaxdec.errors import ConfigError, PeerLostError, print_warning
-from jaxdec.loop.data_order import DataOrder, Position
+from jaxdec.loop.data_order import DataOrder, DataPosition
 from jaxdec.loop.reporting import scoring
 from jaxdec.loop.reporting.callback_runner import CallbackRunner
 from jaxdec.loop.reporting.metrics import RunLog
@@ -44,7 +44,7 @@ class Snapshots:
     _callbacks: CallbackRunner | None = None
     survivors: Sequence[int] = ()
     bytes_sent: Callable[[int], float | None] = lambda step: None
-    position: Callable[[int], Position | None] = lambda step: None
+    position: Callable[[int], DataPosition | None] = lambda step: None
 
     def attach(self, context: RunContext) -> RunContext:
         """Returns the context of an attempt whose training loop keeps its copies here."""
@@ -55,7 +55,7 @@ class Snapshots:
             self.carry_over(int(context.state.step), context.log, context.callbacks)
             callbacks = context.callbacks
             if callbacks and "nodes" in scoring.fields(run.program, run.data):
-                context.log.history = scoring.outdated(context.log.history)
+                context.log.history = scoring.mark_outdated(context.log.history)
                 callbacks.rescore_best(lambda _: callbacks.best)
         return dataclasses.replace(context, snapshots=self)
 

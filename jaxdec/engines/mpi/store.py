@@ -15,7 +15,7 @@ from jaxdec.errors import CheckpointError
 from jaxdec.loop.results.collect import collect_result
 from jaxdec.loop.results.result import Result
 from jaxdec.loop.resuming import frozen, restore
-from jaxdec.loop.store import Note, Start, Store
+from jaxdec.loop.store import Note, StartingPoint, Store
 from jaxdec.run.run import Run
 from jaxdec.workdir import best, stored, workdir
 from jaxdec.workdir.checkpoint import InMemory
@@ -41,7 +41,7 @@ class MpiStore(Store):
         # A missing disk is reported before anything is written.
         self._saved = super()._newest()
 
-    def start(self, note: Note) -> Start:
+    def start(self, note: Note) -> StartingPoint:
         if not self._is_recovering:
             return super().start(note)
         run, [(step, state)] = self.run, self._snapshots.states.items()
@@ -51,7 +51,9 @@ class MpiStore(Store):
             is_saved = self._saved is not None and self._saved.step == step
             self.checkpoints = self._writer(self.folder, step, is_saved=is_saved)
         state = run.program.placement.put_like(state, run.program.abstract_state())
-        return Start(state, [], self._snapshots.bytes_sent(step), self._snapshots.position(step))
+        return StartingPoint(
+            state, [], self._snapshots.bytes_sent(step), self._snapshots.position(step)
+        )
 
     def read_best(self, folder: storage.Path | None, until: float = math.inf) -> best.Best | None:
         read = functools.partial(super().read_best, folder, until)
@@ -91,7 +93,7 @@ class MpiStore(Store):
     def _newest(self) -> Saved | None:
         return self._saved
 
-    def _open_source(self, source: restore.Source) -> Saved:
+    def _open_source(self, source: restore.SourceCheckpoint) -> Saved:
         folder, settings = source.folder, self.run.settings
         saved = find_latest(self._world, folder, before=source.step + 1)
         assert saved is not None

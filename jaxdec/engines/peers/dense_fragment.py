@@ -13,7 +13,7 @@ import numpy as np
 
 from jaxdec._arrays import mapped_zeros
 from jaxdec.engines.peers.replica import sum_of_squares
-from jaxdec.peers.dense import BLOCK, Codec, chunks
+from jaxdec.peers.dense import BLOCK, DenseCodec, chunks
 from jaxdec.peers.learner import Arrays, OuterStep
 
 _quiet = np.errstate(invalid="ignore", over="ignore")  # An update that is not finite is left out.
@@ -36,7 +36,7 @@ class DenseFragment:
       entries: The length of an update.
     """
 
-    def __init__(self, codec: Codec, anchors: Arrays, momenta: Arrays, rate: float):
+    def __init__(self, codec: DenseCodec, anchors: Arrays, momenta: Arrays, rate: float):
         self._codec = codec
         self._anchors = anchors
         self._momenta = momenta

@@ -18,8 +18,8 @@ from jaxdec.algorithms import outer_rates
 from jaxdec.distributed.placement import uncached_to_host
 from jaxdec.engines.peers import states
 from jaxdec.engines.peers.dense_fragment import DenseFragment
-from jaxdec.engines.peers.fragments import Span
-from jaxdec.engines.peers.replica import Replica, part
+from jaxdec.engines.peers.fragments import ArraySpan
+from jaxdec.engines.peers.replica import BaseLearner, part
 from jaxdec.peers import dense, messages
 from jaxdec.peers.learner import Encoded, OuterStep
 from jaxdec.peers.plan import Plan
@@ -29,7 +29,7 @@ COPIED_ENTRIES = 2**23  # At once. Each copy takes as much temporary memory on b
 
 
 @dataclasses.dataclass
-class _Exchange:
+class _PendingChange:
     """What the parameters of one fragment have yet to receive.
 
     Attributes:
@@ -43,7 +43,7 @@ class _Exchange:
     change: np.ndarray | None = None
 
 
-class DenseReplica(Replica):
+class DenseReplica(BaseLearner):
     """Implements `jaxdec.peers.learner.DenseLearner`, with the update rule of `outer.diloco`.
 
     The training thread only copies a fragment out and a correction in. One other thread does the
@@ -61,7 +61,7 @@ class DenseReplica(Replica):
         self._rate = options["learning_rate"]
         self._momentum = options["momentum"]
         self._dtype = np.result_type(*{z.dtype for z in self._anchors})
-        self.codec = dense.Codec(self._program.settings.wire_dtype or self._dtype.name)
+        self.codec = dense.DenseCodec(self._program.settings.wire_dtype or self._dtype.name)
         self._momenta = states.buffers(self.current.params, self._fragments, optax.TraceState)
         self._parts = [
             DenseFragment(
@@ -87,7 +87,7 @@ class DenseReplica(Replica):
 
     def _forget_exchanges(self) -> None:
         super()._forget_exchanges()
-        self._exchanges = [_Exchange() for _ in self._parts]
+        self._exchanges = [_PendingChange() for _ in self._parts]
         self._encodings: dict[int, Future[list[Encoded]]] = {}
         self._digests: dict[int, Future[str]] = {}
         for each in self._parts:
@@ -113,7 +113,7 @@ class DenseReplica(Replica):
         self._checksum(part(self._anchors, span) for span in self._spans[fragment])
         self._trial_seconds += time.monotonic() - began
         self.settle(fragment, is_counted=False)
-        self._exchanges[fragment] = _Exchange()
+        self._exchanges[fragment] = _PendingChange()
         return self.update_bytes(fragment)
 
     def update_bytes(self, fragment: int) -> int:
@@ -179,14 +179,16 @@ class DenseReplica(Replica):
         return functools.partial(self._thread.submit, prepare)
 
     def _prepare_ahead(
-        self, fragment: int, exchange: _Exchange, step: OuterStep, settles: bool
+        self, fragment: int, exchange: _PendingChange, step: OuterStep, settles: bool
     ) -> None:
         """Takes at most one buffer for all fragments, since a peer may catch up on many rounds."""
         has_buffer = settles and exchange.correction is not None
         if has_buffer or all(x.change is None or x.change is x.correction for x in self._exchanges):
             self._prepare(fragment, exchange, step, settles)
 
-    def _prepare(self, fragment: int, exchange: _Exchange, step: OuterStep, settles: bool) -> None:
+    def _prepare(
+        self, fragment: int, exchange: _PendingChange, step: OuterStep, settles: bool
+    ) -> None:
         if not step.mean.is_finite:
             return
         if settles and exchange.correction is not None:
@@ -249,9 +251,9 @@ class DenseReplica(Replica):
             self._add(span, buffer[place])
         self._spare[:] = [buffer]
 
-    def _copied_spans(self, fragment: int) -> Iterator[tuple[Span, slice]]:
+    def _copied_spans(self, fragment: int) -> Iterator[tuple[ArraySpan, slice]]:
         """Yields short spans of a fragment, each with its place in an update."""
         for span, place in zip(self._spans[fragment], self._parts[fragment].places, strict=True):
             for at in dense.chunks(span.size, COPIED_ENTRIES):
-                short = Span(span.array, span.start + at.start, span.start + at.stop)
+                short = ArraySpan(span.array, span.start + at.start, span.start + at.stop)
                 yield short, slice(place.start + at.start, place.start + at.stop)

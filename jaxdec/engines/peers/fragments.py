@@ -15,7 +15,7 @@ TOLERANCE = 0.05  # A fragment may exceed the mean size by this share,
 MIN_CUT = 2**16  # or by this many entries, before one of its arrays is cut.
 
 
-class Span(NamedTuple):
+class ArraySpan(NamedTuple):
     """The entries from `start` to `stop` of a model's flattened array number `array`."""
 
     array: int
@@ -27,7 +27,7 @@ class Span(NamedTuple):
         return self.stop - self.start
 
 
-def divide(params: PyTree, count: int, cuts: bool) -> list[list[Span]]:
+def divide(params: PyTree, count: int, cuts: bool) -> list[list[ArraySpan]]:
     """Returns the spans of each fragment, in the order of the arrays.
 
     Fragments begin as the whole arrays that other engines exchange. The largest one sets the delay,
@@ -37,9 +37,9 @@ def divide(params: PyTree, count: int, cuts: bool) -> list[list[Span]]:
     [Span(array=0, start=2097152, stop=3145728), Span(array=1, start=0, stop=1048576)]
     """
     sizes = [math.prod(np.shape(x)) for x in jax.tree.leaves(params)]
-    fragments = [list[Span]() for _ in range(count)]
+    fragments = [list[ArraySpan]() for _ in range(count)]
     for array, owner in SyncSchedule(count, 0, count).assign(params).items():
-        fragments[owner].append(Span(array, 0, sizes[array]))
+        fragments[owner].append(ArraySpan(array, 0, sizes[array]))
     mean = sum(sizes) // count
     while cuts and _size(max(fragments, key=_size)) - mean > max(TOLERANCE * mean, MIN_CUT):
         giver = max(fragments, key=_size)
@@ -65,5 +65,5 @@ def shares(params: PyTree, cuts: bool, given: int = 1) -> list[float]:
     return [largest_share(params, count, cuts) for count in range(1, most + 1)]
 
 
-def _size(spans: list[Span]) -> int:
+def _size(spans: list[ArraySpan]) -> int:
     return sum(span.size for span in spans)

@@ -13,15 +13,15 @@ import optax
 from jaxdec.algorithms import outer_rates
 from jaxdec.engines import encoding
 from jaxdec.engines.peers import states
-from jaxdec.engines.peers.fragments import Span
-from jaxdec.engines.peers.replica import Replica, part
+from jaxdec.engines.peers.fragments import ArraySpan
+from jaxdec.engines.peers.replica import BaseLearner, part
 from jaxdec.gossip import wire
 from jaxdec.peers.dense import chunks
 from jaxdec.peers.learner import Arrays
 from jaxdec.peers.plan import Plan
 
 
-class GossipReplica(Replica):
+class GossipReplica(BaseLearner):
     """Implements `jaxdec.peers.learner.GossipLearner`, with `outer.nesterov` or `outer.local_sgd`.
 
     The host takes the outer step. The device encodes and decodes messages, one array at a time.
@@ -64,7 +64,7 @@ class GossipReplica(Replica):
     def late_update(self, round_: int, fragment: int) -> Iterator[Any]:
         self._begin("exchange")
 
-        def update(span: Span) -> np.ndarray:
+        def update(span: ArraySpan) -> np.ndarray:
             z = self._anchors[span.array]
             x = self._read(span).reshape(z.shape)
             return np.where(np.isinf(x), z, x) - z  # A mask may hold ∞.
@@ -80,7 +80,7 @@ class GossipReplica(Replica):
             for i, x in enumerate(arrays)
         )
 
-    def _outer_step(self, span: Span, momentum: float) -> np.ndarray:
+    def _outer_step(self, span: ArraySpan, momentum: float) -> np.ndarray:
         """Moves the anchor z of an array to v, and returns v − x."""
         x = self._read(span)
         z = part(self._anchors, span)

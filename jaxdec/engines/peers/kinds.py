@@ -8,7 +8,7 @@ from jaxdec import data
 from jaxdec.config.settings import Settings
 from jaxdec.engines.peers.dense_replica import DenseReplica
 from jaxdec.engines.peers.gossip_replica import GossipReplica
-from jaxdec.engines.peers.replica import Replica
+from jaxdec.engines.peers.replica import BaseLearner
 from jaxdec.engines.peers.sparse_replica import SparseReplica
 from jaxdec.peers import PROTOCOL
 from jaxdec.peers.plan import Kind, Plan
@@ -17,7 +17,7 @@ from jaxdec.run.program import Program
 from jaxdec.workdir.state import TrainState
 
 _KINDS: dict[str, Kind] = {"diloco": "exact", "sparseloco": "sparse"}
-_REPLICAS: dict[Kind, Callable[..., Replica]] = {
+_REPLICAS: dict[Kind, Callable[..., BaseLearner]] = {
     "gossip": GossipReplica,
     "exact": DenseReplica,
     "sparse": SparseReplica,
@@ -35,8 +35,8 @@ def replica(
     identity: str,
     batches: Callable[[int, int], data.Batch],
     protocol: int = PROTOCOL,
-) -> Replica:
-    """Returns a peer's learner. See `Replica` for the arguments."""
+) -> BaseLearner:
+    """Returns a peer's learner. See `BaseLearner` for the arguments."""
     return _REPLICAS[of(program.settings)](program, state, identity, batches, protocol)
 
 

@@ -9,14 +9,14 @@ import numpy as np
 
 from jaxdec import storage
 from jaxdec.engines.peers.evaluation import PeerEvaluation
-from jaxdec.engines.peers.replica import Replica
+from jaxdec.engines.peers.replica import BaseLearner
 from jaxdec.errors import print_warning
 from jaxdec.loop.reporter import Reporter, due
 from jaxdec.loop.run_context import RunContext
 from jaxdec.peers import options
 from jaxdec.peers.member import Member
 from jaxdec.peers.peer import Peer
-from jaxdec.peers.records import Entry
+from jaxdec.peers.records import HistoryEntry
 from jaxdec.storage import as_checkpoint_error
 
 JOURNAL = "rounds.jsonl"
@@ -27,7 +27,7 @@ class Outputs:
     """Implements `jaxdec.peers.learner.Observer`. The journal stays open until `stack` closes."""
 
     def __init__(
-        self, context: RunContext, replica: Replica, peer: Peer, stack: contextlib.ExitStack
+        self, context: RunContext, replica: BaseLearner, peer: Peer, stack: contextlib.ExitStack
     ):
         self._context = context
         self._replica = replica
@@ -67,7 +67,7 @@ class Outputs:
             with as_checkpoint_error(f"writing {JOURNAL}"):
                 self._journal.write(json.dumps({"event": event} | fields).encode() + b"\n")
 
-    def _check_parts(self, entry: Entry) -> None:
+    def _check_parts(self, entry: HistoryEntry) -> None:
         """Warns of parts of `each_node` that no peer trains on."""
         count = self._context.run.settings.nodes
         self._trained |= (present := {node % count for node in entry.nodes})
@@ -81,7 +81,7 @@ class Outputs:
                 f"another peer, or one with {options.NODE}={absent[0]}"
             )
 
-    def log(self, entry: Entry) -> None:
+    def log(self, entry: HistoryEntry) -> None:
         if self._has_parts:
             self._check_parts(entry)
         nodes = {node: x for node, x in zip(entry.nodes, entry.metrics, strict=False) if x}

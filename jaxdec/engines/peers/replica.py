@@ -23,14 +23,14 @@ from jaxdec._typing import PyTree
 from jaxdec.algorithms import outer
 from jaxdec.distributed.placement import uncached_to_host
 from jaxdec.engines.peers import fragments, states
-from jaxdec.engines.peers.fragments import Span
-from jaxdec.loop.divergence import Failures, non_finite
+from jaxdec.engines.peers.fragments import ArraySpan
+from jaxdec.loop.divergence import DivergenceTracker, non_finite
 from jaxdec.loop.reporting.throughput import BatchClock, WorkCounter
 from jaxdec.models.adapters.base import is_key
 from jaxdec.peers import PROTOCOL, messages
 from jaxdec.peers.dense import checksum, chunks
 from jaxdec.peers.learner import PARTS, Arrays, Part
-from jaxdec.run.peer_step import lifted
+from jaxdec.run.peer_step import make_peer_step
 from jaxdec.run.program import Program
 from jaxdec.run.tasks.objective import WEIGHT
 from jaxdec.storage import as_checkpoint_error
@@ -41,7 +41,7 @@ LARGE_BYTES = 10**8
 CUTS_SINCE = 4  # Runs that began with an earlier protocol exchange whole arrays, and use SHA-256.
 
 
-class Replica(abc.ABC):
+class BaseLearner(abc.ABC):
     """Implements what all kinds of `jaxdec.peers.learner.Learner` have in common.
 
     The device holds only what a step needs. The outer optimizer's arrays are on the host, and are
@@ -76,7 +76,7 @@ class Replica(abc.ABC):
         self._batches = batches
         self._identity = zlib.crc32(identity.encode())
         self._frozen = program.placement.replicate(program.model.frozen)
-        self._step = lifted(program, self._identity)
+        self._step = make_peer_step(program, self._identity)
         self._is_legacy = protocol < CUTS_SINCE
         cuts = self.cuts_arrays and not self._is_legacy
         self._spans = fragments.divide(state.params, program.settings.sync.fragments, cuts)
@@ -91,7 +91,7 @@ class Replica(abc.ABC):
         self._at = 0
         self._work = ""
         self.current = states.with_fragments(state, ())
-        self._failures = Failures(program, non_finite(self.current))
+        self._failures = DivergenceTracker(program, non_finite(self.current))
         self.clock = BatchClock(1, WorkCounter(program))
 
     def close(self) -> None:
@@ -216,14 +216,14 @@ class Replica(abc.ABC):
     def _parameter(self, array: int) -> jax.Array:
         return jax.tree.leaves(self.current.params)[array]
 
-    def _read(self, span: Span) -> np.ndarray:
+    def _read(self, span: ArraySpan) -> np.ndarray:
         """Returns a span of the parameters. The result is valid until they change."""
         x = self._parameter(span.array)
         if span.size < x.size:
             x = _slice(x, span.start, span.size)
         return uncached_to_host(x).reshape(-1)
 
-    def _add(self, span: Span, change: np.ndarray) -> None:
+    def _add(self, span: ArraySpan, change: np.ndarray) -> None:
         """Adds to a span of the parameters, in their memory."""
         self._change(span.array, lambda x: _add_to_span(x, change.reshape(-1), span.start))
 
@@ -371,7 +371,7 @@ class Replica(abc.ABC):
         )
 
 
-def part(arrays: list[np.ndarray], span: Span) -> np.ndarray:
+def part(arrays: list[np.ndarray], span: ArraySpan) -> np.ndarray:
     """Returns a flat view of a span of the arrays on the host."""
     return arrays[span.array].reshape(-1)[span.start : span.stop]
 

@@ -11,15 +11,15 @@ import numpy as np
 
 from jaxdec.algorithms import outer
 from jaxdec.engines.peers import states
-from jaxdec.engines.peers.replica import Replica, part, sum_of_squares
-from jaxdec.gossip.sparse import Codec
+from jaxdec.engines.peers.replica import BaseLearner, part, sum_of_squares
+from jaxdec.gossip.sparse import SparseCodec
 from jaxdec.peers.learner import Arrays
 from jaxdec.peers.records import MessageError
 from jaxdec.run.optimizer import infinite_entries
 from jaxdec.workdir.state import TrainState
 
 
-class SparseReplica(Replica):
+class SparseReplica(BaseLearner):
     """Implements `jaxdec.peers.learner.SparseLearner`, with the two halves of `outer.sparseloco`.
 
     The device encodes and decodes updates, one array at a time.
@@ -32,7 +32,7 @@ class SparseReplica(Replica):
         options = self._outer_options()
         self._rate = options["learning_rate"]
         self._decay = options["momentum"]
-        self._codec = Codec(options["keep"])
+        self._codec = SparseCodec(options["keep"])
         self._unsent = states.buffers(self.current.params, self._fragments, outer.SparseLocoState)
         self._sent = dict[int, np.ndarray]()  # The updates on their way, by fragment.
 
@@ -115,11 +115,13 @@ class SparseReplica(Replica):
 
 
 @functools.partial(jax.jit, static_argnums=0)
-def _encode(codec: Codec, decay: float, unsent: Any, z: Any, x: jax.Array) -> Any:
+def _encode(codec: SparseCodec, decay: float, unsent: Any, z: Any, x: jax.Array) -> Any:
     gradient = z - infinite_entries.zeroed(x)
     return *codec.encode(decay * unsent + gradient), gradient
 
 
 @functools.partial(jax.jit, static_argnums=0)
-def _decode(codec: Codec, like: jax.Array, updates: jax.Array, scale: float, weights: Any) -> Any:
+def _decode(
+    codec: SparseCodec, like: jax.Array, updates: jax.Array, scale: float, weights: Any
+) -> Any:
     return codec.add(jnp.zeros_like(like), updates, scale, weights)

@@ -16,7 +16,7 @@ from jaxdec.algorithms.outer import RoundingState
 from jaxdec.distributed.placement import uncached_to_host
 from jaxdec.run.program import Program
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla.dispatch import Lifted
+from jaxdec.xla.dispatch import PhasedJit
 
 
 def abstract(program: Program) -> TrainState:
@@ -49,7 +49,7 @@ def lower_inner(program: Program) -> jax.stages.Lowered:
     return _inner_init(program).lower(program.abstract_state().params)
 
 
-def _inner_init(program: Program) -> Lifted:
+def _inner_init(program: Program) -> PhasedJit:
     def init(params: PyTree) -> LocalStepsState:
         state: Any = program.tx.init(params)
         return state._replace(fragments=())

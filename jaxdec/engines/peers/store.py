@@ -13,7 +13,7 @@ from jaxdec.engines.peers.replica import LARGE_BYTES
 from jaxdec.errors import ConfigError
 from jaxdec.loop.lifecycle import console_for
 from jaxdec.loop.resuming import restore
-from jaxdec.loop.store import Note, Start, Store
+from jaxdec.loop.store import Note, StartingPoint, Store
 from jaxdec.peers import options
 from jaxdec.peers.peer import Peer
 from jaxdec.run import precision
@@ -70,13 +70,13 @@ class PeerStore(Store):
             if is_new and not membership.has_taken_part(self.folder, self._peer):
                 _check_unfinished(self.run, self._peer)
 
-    def start(self, note: Note) -> Start:
+    def start(self, note: Note) -> StartingPoint:
         run = self.run
 
-        def resume(saved: Saved) -> Start:
+        def resume(saved: Saved) -> StartingPoint:
             like = states.abstract(run.program)
             found = saved.restore(array_names.Selection(array_names.named_leaves(like)), [0])
-            return Start(array_names.map_named(found.get, like), [])
+            return StartingPoint(array_names.map_named(found.get, like), [])
 
         start = self.read_newest(resume, note)
         if start is None and self.source is not None:
@@ -89,8 +89,8 @@ class PeerStore(Store):
             note(f"starting at step {saved.step} from the mean state in {self.source.folder}")
             converting = restore.conversion_from(self.source, run)
             state = converting.state(read, self.source.step, None, states.abstract(run.program))
-            start = Start(state, [], position=self._position(saved))
-        start = start or Start(states.initial(run.program), [])
+            start = StartingPoint(state, [], position=self._position(saved))
+        start = start or StartingPoint(states.initial(run.program), [])
         if self.folder is not None:
             self.checkpoints = Checkpoints(
                 self.folder,

@@ -30,7 +30,7 @@ from jaxdec.peers import options
 from jaxdec.peers.member import Member
 from jaxdec.peers.messenger import LeavingError
 from jaxdec.peers.peer import Peer
-from jaxdec.peers.rounds import Rounds
+from jaxdec.peers.rounds import PeerLoop
 from jaxdec.run import schedules
 from jaxdec.run.processes import Processes
 from jaxdec.run.run import Run
@@ -109,7 +109,7 @@ def _take_part(
     plan = kinds.plan(run.settings, tuning.of_run(peer))
     is_restored = store.source is not None
     plan = dataclasses.replace(plan, has_changed_inner=terms.has_changed_inner(run.program, peer))
-    rounds = Rounds(peer, plan, replica, outputs, start, is_restored, examples_of(run.data))
+    rounds = PeerLoop(peer, plan, replica, outputs, start, is_restored, examples_of(run.data))
     try:
         step, model = rounds.run()
     except (LeavingError, CheckpointError, ConfigError, DataError, HostsError, OSError) as error:

@@ -55,7 +55,7 @@ def measured(
     shares = fragments.shares(
         run.program.model.params, kinds.of(settings) == "exact", outer.fragments
     )
-    work = pacing.Work(kinds.of(settings), peers, settings.steps, size, shares)
+    work = pacing.Workload(kinds.of(settings), peers, settings.steps, size, shares)
     limit = 1e9 * (outer.hub_gb_per_hour or math.inf)
     # The fragments are fixed, and later peers may have slower links.
     fewest = pacing.OPEN_FRAGMENTS if len(speeds) < peers else 1

@@ -15,12 +15,12 @@ import numpy as np
 
 from jaxdec._typing import PyTree
 from jaxdec.engines.asynchronous.averaging_rate import AveragingRate
-from jaxdec.engines.asynchronous.replica import Model, Replica, Snapshot
+from jaxdec.engines.asynchronous.replica import NodeModel, Replica, Snapshot
 from jaxdec.engines.asynchronous.worker import Tickets
 from jaxdec.engines.simulator.clock import Clock, GradientTimes, NicQueues
 
 # (worker, model, number of the gradient) → (metrics, gradient, batch statistics).
-Gradient = Callable[[int, Model, int], tuple[PyTree, PyTree, PyTree]]
+Gradient = Callable[[int, NodeModel, int], tuple[PyTree, PyTree, PyTree]]
 
 
 class Applied(NamedTuple):
@@ -37,9 +37,9 @@ class TimingOnlyReplica(Replica):
     """A stand-in for a worker's model and optimizer, for simulations that only measure time."""
 
     def __init__(self) -> None:
-        super().__init__(Model((), (), ()), lambda grads, opt_state, params, step: (params, ()))
+        super().__init__(NodeModel((), (), ()), lambda grads, opt_state, params, step: (params, ()))
 
-    def read(self, number: int) -> Model:
+    def read(self, number: int) -> NodeModel:
         return self._model
 
     def apply(self, grads: PyTree, statistics: PyTree, number: int, step: int = 0) -> None:
@@ -52,7 +52,7 @@ class TimingOnlyReplica(Replica):
         pass
 
 
-def no_gradient(worker: int, model: Model, number: int) -> tuple[PyTree, PyTree, PyTree]:
+def no_gradient(worker: int, model: NodeModel, number: int) -> tuple[PyTree, PyTree, PyTree]:
     """Returns an empty gradient, for use with `TimingOnlyReplica`."""
     return (), (), ()
 
@@ -139,13 +139,13 @@ class Read(NamedTuple):
     worker: int
     ticket: int
     number: int
-    model: Model
+    model: NodeModel
     applied: int  # gradients applied so far by all workers
     averages: int = 0  # pairwise averages so far by this worker
 
 
 @dataclasses.dataclass
-class _Peer:
+class _WorkerState:
     """The state of one simulated AD-PSGD worker."""
 
     number: int
@@ -201,7 +201,7 @@ class AdPsgd(Asynchronous):
         super().__init__(cluster, gradient, total)
         self._is_strict = mode == "strict"
         self._peers = [
-            _Peer(i, replica, asks.get(i, ()), np.random.default_rng([seed, i, 0]))
+            _WorkerState(i, replica, asks.get(i, ()), np.random.default_rng([seed, i, 0]))
             for i, replica in enumerate(replicas)
         ]
         self.meetings, self.exchanges = collections.Counter[tuple[int, int]](), 0
@@ -230,7 +230,7 @@ class AdPsgd(Asynchronous):
         self._ask(peer)
         self.begin(read.worker)
 
-    def _ask(self, peer: _Peer) -> None:
+    def _ask(self, peer: _WorkerState) -> None:
         if peer.exchanging or peer.ended or not peer.backlog:
             return
         exchange = peer.number + peer.asked * self.cluster.workers
@@ -241,7 +241,7 @@ class AdPsgd(Asynchronous):
         other.requests.append((peer, exchange, peer.replica.snapshot(exchange)))
         self._answer(other)
 
-    def _answer(self, peer: _Peer) -> None:
+    def _answer(self, peer: _WorkerState) -> None:
         if peer.exchanging or not peer.requests:
             return
         asking, exchange, sent = peer.requests.popleft()
@@ -256,7 +256,10 @@ class AdPsgd(Asynchronous):
         )
 
     def _average(
-        self, exchange: int, one: tuple[_Peer, Snapshot], other: tuple[_Peer, Snapshot]
+        self,
+        exchange: int,
+        one: tuple[_WorkerState, Snapshot],
+        other: tuple[_WorkerState, Snapshot],
     ) -> None:
         for (peer, own), (_, theirs) in ((one, other), (other, one)):
             peer.replica.average(exchange, own, theirs.params)

@@ -125,7 +125,7 @@ def dpsgd_ends(
     >>> [ends.tolist() for ends in dpsgd_ends(cluster, ring, 3)]
     [[4.0, 2.0, 2.0, 2.0], [8.0, 6.0, 4.0, 6.0], [12.0, 10.0, 8.0, 10.0]]
     """
-    gossip = _Gossip(cluster, topology, steps, waits)
+    gossip = _SynchronousGossip(cluster, topology, steps, waits)
     for worker in range(cluster.workers):
         gossip.begin(worker, 0)
     for step in range(steps):
@@ -135,7 +135,7 @@ def dpsgd_ends(
         yield np.array([ends[worker] for worker in range(cluster.workers)])
 
 
-class _Gossip:
+class _SynchronousGossip:
     """Simulates synchronous gossip. `ends[step][worker]` is the time at which a step ended."""
 
     def __init__(self, cluster: Cluster, topology: Topology, steps: int, waits: bool):

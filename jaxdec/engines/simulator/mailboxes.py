@@ -26,7 +26,7 @@ def refuse(what: str, remedy: str, *args: Any, **kwargs: Any) -> NoReturn:
 
 
 @dataclasses.dataclass(frozen=True)
-class Call:
+class MailboxCall:
     """One call of gossip in a traced update."""
 
     topology: Topology
@@ -67,7 +67,7 @@ class MailboxGossip(Gossip):
     """
 
     mailboxes: list[Mailbox] | None = dataclasses.field(default=None, compare=False)
-    calls: list[Call] = dataclasses.field(default_factory=list, compare=False)
+    calls: list[MailboxCall] = dataclasses.field(default_factory=list, compare=False)
     trace: Any = dataclasses.field(default_factory=trace_state, compare=False)
 
     # Their messages must add up, but a mailbox drops some and repeats others.
@@ -124,7 +124,7 @@ class MailboxGossip(Gossip):
         leaves, structure = jax.tree.flatten(own)
         empty = leaves, jnp.zeros(sources.shape[1])
         arrays, weights = empty if self.mailboxes is None else self.mailboxes[len(self.calls)]
-        self.calls.append(Call(self.topology, sources, size, is_due, leaves))
+        self.calls.append(MailboxCall(self.topology, sources, size, is_due, leaves))
         theirs = [
             jnp.where(jnp.expand_dims(weights == 0, range(1, x.ndim)), x, arrived)
             for x, arrived in zip(leaves, arrays, strict=True)

@@ -15,7 +15,7 @@ from jaxdec.config import factories
 from jaxdec.config.settings import AlgorithmSettings
 from jaxdec.engines.asynchronous import build, shardings, shared_data
 from jaxdec.engines.asynchronous.replica import Replica
-from jaxdec.engines.node import Model, make_gradient_fn, stacked
+from jaxdec.engines.node import NodeModel, make_gradient_fn, stacked
 from jaxdec.engines.simulator import tape, wait_free_workers
 from jaxdec.engines.simulator.ad_psgd import (
     AdPsgd,
@@ -42,7 +42,7 @@ from jaxdec.workdir.state import TrainState
 
 
 @dataclasses.dataclass(frozen=True)
-class Method:
+class ReadySimulation:
     """A simulation that is ready to run.
 
     Attributes:
@@ -92,7 +92,7 @@ class Method:
         return found
 
 
-def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -> Method:
+def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -> ReadySimulation:
     """Builds the simulation for a config.
 
     Args:
@@ -104,7 +104,7 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
     cluster = _cluster(config, run.program if run else None)
     name = config.clock.method
     if name in ("allreduce", "dpsgd"):
-        return Method(cluster, _steps(config, cluster))
+        return ReadySimulation(cluster, _steps(config, cluster))
     first = 0 if start is None else int(start.step)
     if name == "wait_free":
         run = run or refuse("timing without training", "set config.clock.timing_only=False")
@@ -130,14 +130,14 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
         asks, mode = graph.pairs(factories.make_topology(config)).asks, config.asynchronous.mode
         events = AdPsgd(cluster, replicas, gradient, total, asks, mode, config.seed)
     events.start_at(first)
-    return Method(cluster, events, replicas, asks, taped)
+    return ReadySimulation(cluster, events, replicas, asks, taped)
 
 
-def _wait_free(cluster: Cluster, run: Run, start: TrainState, first: int) -> Method:
+def _wait_free(cluster: Cluster, run: Run, start: TrainState, first: int) -> ReadySimulation:
     workers = wait_free_workers.make(run, start, functools.partial(_gradient, run, first))
     events = WaitFree(cluster, workers, run.program)
     events.start_at(first)
-    return Method(cluster, events, tape=workers if isinstance(workers, Tape) else None)
+    return ReadySimulation(cluster, events, tape=workers if isinstance(workers, Tape) else None)
 
 
 def _cluster(config: ConfigDict, program: Program | None) -> Cluster:
@@ -181,7 +181,7 @@ def _gradient(run: Run, first: int) -> Gradient:
     # Threads that read ahead would cost more than taking a few rows of arrays.
     read = shared_data.table_reader(run.data) if run.data.reads_table else None
 
-    def gradient(worker: int, model: Model, number: int) -> tuple[PyTree, PyTree, PyTree]:
+    def gradient(worker: int, model: NodeModel, number: int) -> tuple[PyTree, PyTree, PyTree]:
         if read is None:
             return gradient_fn(worker, model, next(batches[worker]), number)
         batch = jax.tree.map(lambda x: x[0], read(np.array([worker]), np.array([number])))

@@ -15,7 +15,7 @@ with epy.lazy_imports():
 _DENSE = 512  # Up to this many workers, computing all eigenvalues is fast.
 
 
-class Throughput:
+class GradientStatistics:
     """Accumulates throughput and staleness statistics over applied gradients.
 
     Args:

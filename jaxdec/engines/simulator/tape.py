@@ -19,7 +19,7 @@ from jaxdec._typing import PyTree
 from jaxdec.config.communication import worker_options
 from jaxdec.engines.asynchronous import build, replica, shared_data
 from jaxdec.engines.asynchronous.replica import Snapshot
-from jaxdec.engines.node import Model, make_pure_gradient
+from jaxdec.engines.node import NodeModel, make_pure_gradient
 from jaxdec.engines.simulator.ad_psgd import TimingOnlyReplica
 from jaxdec.loop.step_loop import CALL_BYTES
 from jaxdec.run import execution
@@ -31,11 +31,13 @@ from jaxdec.xla import donation, small_programs
 _STEPS = 10  # A call takes at most this many steps, so that Ctrl-C acts promptly.
 
 
-def jit(play: Callable[..., Any], program: Program, update: jax.stages.Traced) -> donation.Jit:
+def jit(
+    play: Callable[..., Any], program: Program, update: jax.stages.Traced
+) -> donation.CheckedJit:
     """Compiles a loop over `update`, which donates its first argument."""
     platform = program.placement.platform
     options = worker_options(program.settings, platform)
-    return donation.Jit(
+    return donation.CheckedJit(
         play, 0, compiler_options=small_programs.options_for(update, platform, options)
     )
 
@@ -112,12 +114,12 @@ class ReplicaTape(Tape):
         super().__init__(run, 9)
         # A replica has its current model, the one that it has sent, and one for each reader.
         each, first = 2 + run.settings.nodes // count, int(start.step)
-        self.replicas = [_Rows(self, i, each, first) for i in range(count)]
+        self.replicas = [_TapeReplica(self, i, each, first) for i in range(count)]
         self._state = _with_rows(start, np.arange(count).repeat(each), np.arange(count))
         self._play = play
         self._averages: list[tuple[int, ...]] = []
 
-    def gradient(self, worker: int, model: Model, number: int) -> tuple[PyTree, PyTree, PyTree]:
+    def gradient(self, worker: int, model: NodeModel, number: int) -> tuple[PyTree, PyTree, PyTree]:
         """Stands in for a gradient. Its metrics are empty until `play`."""
         metrics: dict[str, float] = {}
         return metrics, (metrics, worker, number), ()
@@ -147,7 +149,7 @@ class ReplicaTape(Tape):
         return _with_rows(self._state, rows, np.arange(len(rows)))
 
 
-class _Rows(TimingOnlyReplica):
+class _TapeReplica(TimingOnlyReplica):
     """A replica whose models are `rows` rows of a tape. They are read and sent without a copy."""
 
     def __init__(self, tape: ReplicaTape, index: int, rows: int, gradients: int):
@@ -157,7 +159,7 @@ class _Rows(TimingOnlyReplica):
         self._reads: dict[int, int] = {}  # The row of each gradient that is being computed.
         self.current = self._sent = rows * index
 
-    def read(self, number: int) -> Model:
+    def read(self, number: int) -> NodeModel:
         self._reads[number] = self.current
         return self._model
 
@@ -208,7 +210,7 @@ def _player(
         held, theirs = take(every, own), take(every, other)
         sent, received = (pairing.message(each, exchange) for each in (held, theirs))
         params, statistics = take(rows, old)
-        model, snapshot = Model(params, (), statistics), Snapshot(sent, 0, held)
+        model, snapshot = NodeModel(params, (), statistics), Snapshot(sent, 0, held)
         model = replica.averaged(pairing, shared, model, snapshot, received, has_changed=True)
         return put(rows, new, (model.params, model.statistics))
 
@@ -220,7 +222,7 @@ def _player(
             *_, owner, read, old, _, earlier = updates[i]
             rows = lax.fori_loop(done, earlier, functools.partial(average, averages), rows)
             params, statistics = take(rows, old)
-            model = Model(params, take(opt_states, owner), statistics)
+            model = NodeModel(params, take(opt_states, owner), statistics)
             return rows, opt_states, (take(rows, read), model)
 
         # XLA would copy the arrays of all workers if an iteration read them before it wrote them.
@@ -237,7 +239,7 @@ def _player(
         ((params, statistics), opt_states, _), found = lax.fori_loop(0, count, body, (first, found))
         return TrainState(state.step, params, statistics, opt_states), found
 
-    one = jax.eval_shape(take, Model(start.params, start.opt_state, start.statistics), 0)
+    one = jax.eval_shape(take, NodeModel(start.params, start.opt_state, start.statistics), 0)
     event = jax.ShapeDtypeStruct((9,), np.int32)
     return play, applied, (((one.params, one.statistics), one), program.model.frozen, event)
 

@@ -8,7 +8,7 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec.engines.simulator import methods
 from jaxdec.engines.simulator.check import resolved
-from jaxdec.engines.simulator.statistics import Throughput
+from jaxdec.engines.simulator.statistics import GradientStatistics
 from jaxdec.loop import introduction
 
 
@@ -31,7 +31,7 @@ def timed(config: ConfigDict, folder: storage.Path | None = None) -> dict[str, A
     10.0
     """
     config = resolved(config)
-    method, throughput = methods.make(config, None), Throughput(config.nodes)
+    method, throughput = methods.make(config, None), GradientStatistics(config.nodes)
     for _ in throughput.steps(method.events):
         pass
     if folder is not None:

@@ -19,10 +19,10 @@ from jaxdec.engines.asynchronous.reporter import means
 from jaxdec.engines.simulator import methods
 from jaxdec.engines.simulator.ad_psgd import AdPsgd, Applied
 from jaxdec.engines.simulator.check import checked
-from jaxdec.engines.simulator.statistics import Throughput
+from jaxdec.engines.simulator.statistics import GradientStatistics
 from jaxdec.engines.simulator.wait_free import WaitFree
 from jaxdec.errors import ConfigError, TrainingInterruptedError
-from jaxdec.loop.divergence import Failures
+from jaxdec.loop.divergence import DivergenceTracker
 from jaxdec.loop.lifecycle import start_run
 from jaxdec.loop.reporter import Reporter, due
 from jaxdec.loop.resuming import restore
@@ -55,13 +55,13 @@ def train_run(run: Run, folder: storage.Path | None) -> Store:
         )
     if config.clock.model_bytes is None:
         config.clock.model_bytes = build.model_bytes(run.program)
-    with start_run(store) as session:
-        if session is not None:
-            session.log.note(f"time is virtual, for clock.method={config.clock.method!r}")
+    with start_run(store) as context:
+        if context is not None:
+            context.log.note(f"time is virtual, for clock.method={config.clock.method!r}")
             is_synchronous = config.clock.method in ("allreduce", "dpsgd")
             train = _train_synchronous if is_synchronous else _train_asynchronous
-            throughput = Throughput(config.nodes)
-            measured = train(session, config, throughput)
+            throughput = GradientStatistics(config.nodes)
+            measured = train(context, config, throughput)
             store.measured = {
                 "method": config.clock.method,
                 "steps_per_second": throughput.gradients / config.nodes / throughput.seconds,
@@ -73,9 +73,9 @@ def train_run(run: Run, folder: storage.Path | None) -> Store:
 
 
 def _checked_steps(
-    method: methods.Method,
-    throughput: Throughput,
-    failures: Failures,
+    method: methods.ReadySimulation,
+    throughput: GradientStatistics,
+    failures: DivergenceTracker,
     first: int,
     settings: Settings,
 ) -> Iterator[tuple[int, list[Applied]]]:
@@ -84,7 +84,7 @@ def _checked_steps(
     The gradients on a tape are computed and checked when the run next logs, evaluates or saves.
 
     Raises:
-      TrainingDivergedError: See `Failures`.
+      TrainingDivergedError: See `DivergenceTracker`.
     """
     window: list[Applied] = []
     unchecked: list[Applied] = []
@@ -105,7 +105,7 @@ def _checked_steps(
             window = []
 
 
-def _logged(method: methods.Method, window: Sequence[Applied]) -> dict[str, Any]:
+def _logged(method: methods.ReadySimulation, window: Sequence[Applied]) -> dict[str, Any]:
     """Returns the training metrics of the gradients since the last log."""
     found = means(window, method.cluster.workers)
     if isinstance(method.events, AdPsgd):
@@ -113,11 +113,11 @@ def _logged(method: methods.Method, window: Sequence[Applied]) -> dict[str, Any]
     return found
 
 
-def _origin(session: RunContext) -> TrainState:
+def _origin(context: RunContext) -> TrainState:
     """Returns the state at virtual time 0. The workdir keeps a copy, to resume from."""
-    run, state = session.run, session.state
-    folder = session.folder / ORIGIN if session.folder else None
-    if session.checkpoints.latest_step() is None:
+    run, state = context.run, context.state
+    folder = context.folder / ORIGIN if context.folder else None
+    if context.checkpoints.latest_step() is None:
         if folder is not None:
             if folder.exists():  # An earlier start has ended before its first checkpoint.
                 epath.Path(folder).rmtree()
@@ -136,10 +136,10 @@ def _origin(session: RunContext) -> TrainState:
 
 
 def _train_synchronous(
-    session: RunContext, config: ConfigDict, throughput: Throughput
+    context: RunContext, config: ConfigDict, throughput: GradientStatistics
 ) -> dict[str, Any]:
     """Runs the usual training loop, whose results do not depend on time, and dates its records."""
-    first = 0 if config.restore is None else int(_origin(session).step)
+    first = 0 if config.restore is None else int(_origin(context).step)
     method = methods.make(config, None)
     steps = throughput.steps(method.events)
 
@@ -152,43 +152,43 @@ def _train_synchronous(
         kept = {name: x for name, x in metrics.items() if name not in _OF_REAL_TIME}
         return kept | {"virtual_seconds": seconds_at(step)}
 
-    seconds_at(int(session.state.step))  # A resumed run may have nothing left to record.
-    session.log.amend = dated
-    measured = spmd.train(session)
+    seconds_at(int(context.state.step))  # A resumed run may have nothing left to record.
+    context.log.amend = dated
+    measured = spmd.train(context)
     return method.summary() | {
         x: measured[x] for x in ("bytes_sent_per_node_per_step", "execution")
     }
 
 
 def _train_asynchronous(
-    session: RunContext, config: ConfigDict, throughput: Throughput
+    context: RunContext, config: ConfigDict, throughput: GradientStatistics
 ) -> dict[str, Any]:
     """Runs the simulation of AD-PSGD, of a parameter server, or of wait-free workers.
 
     A checkpoint lacks the gradients and messages that were under way. To reach the same result, a
     resumed run therefore repeats its earlier steps, without reporting them.
     """
-    run, n, origin = session.run, config.nodes, _origin(session)
-    first, resumed = int(origin.step), int(session.state.step)
+    run, n, origin = context.run, config.nodes, _origin(context)
+    first, resumed = int(origin.step), int(context.state.step)
     if resumed > first:
-        session.log.note(f"repeating the simulation up to step {resumed}")
-    method, reporter = methods.make(config, run, origin), Reporter(session)
-    session.log.amend = lambda step, metrics: {**metrics, "virtual_seconds": throughput.seconds}
+        context.log.note(f"repeating the simulation up to step {resumed}")
+    method, reporter = methods.make(config, run, origin), Reporter(context)
+    context.log.amend = lambda step, metrics: {**metrics, "virtual_seconds": throughput.seconds}
     size = build.model_bytes(run.program)  # `clock.model_bytes` only sets times.
-    earlier = _earlier_bytes(session, method.events) if resumed == first else 0
+    earlier = _earlier_bytes(context, method.events) if resumed == first else 0
     for step, window in _checked_steps(method, throughput, reporter.failures, first, run.settings):
         sent = _bytes(method, throughput, size) / throughput.gradients
         total = method.events.sent / n if isinstance(method.events, WaitFree) else sent * step
-        stops = session.terminated.is_set()
+        stops = context.terminated.is_set()
         if step == resumed:
-            _check_repeated(_state_of_nodes(method, n, step), session)
-            earlier = _earlier_bytes(session, method.events)
+            _check_repeated(_state_of_nodes(method, n, step), context)
+            earlier = _earlier_bytes(context, method.events)
             reporter.catch_up(earlier + total)
         elif step > resumed:
             reporter.advance()
             reporter.check_timer()
             if reporter.due.logs:
-                session.log.record(step, _logged(method, window))
+                context.log.record(step, _logged(method, window))
             if reporter.due.saves or reporter.due.evaluates or stops:
                 reporter.save_and_evaluate(_state_of_nodes(method, n, step), earlier + total, stops)
         if stops:
@@ -197,25 +197,25 @@ def _train_asynchronous(
             break
     if not shared_data.rotates(run.data):
         shared_data.warn_if_unequal(throughput.shares)
-    if session.folder is not None:
-        method.save_mixing(session.folder)
-    how = dataclasses.asdict(execution.of_workers(method.tape is not None))
+    if context.folder is not None:
+        method.save_mixing(context.folder)
+    how = dataclasses.asdict(execution.choose_for_workers(method.tape is not None))
     return method.summary() | {"bytes_sent_per_node_per_step": sent, "execution": how}
 
 
-def _check_repeated(repeated: TrainState, session: RunContext) -> None:
+def _check_repeated(repeated: TrainState, context: RunContext) -> None:
     """Refuses to go on unless the repeated steps have led to the checkpoint, up to rounding."""
-    saved = named_leaves(session.state)
+    saved = named_leaves(context.state)
     for name, x in named_leaves(repeated).items():
         if not (is_key(x) or np.allclose(x, saved[name], 1e-4, 1e-6, equal_nan=True)):
             raise ConfigError(
-                f"repeating the simulation in {session.folder} does not give its saved {name}; use "
+                f"repeating the simulation in {context.folder} does not give its saved {name}; use "
                 "its loss, initial weights and order of data, or continue in a new workdir with "
-                f"config.restore={session.folder}"
+                f"config.restore={context.folder}"
             )
 
 
-def _bytes(method: methods.Method, throughput: Throughput, size: int) -> int:
+def _bytes(method: methods.ReadySimulation, throughput: GradientStatistics, size: int) -> int:
     """Returns the bytes of all messages so far, if a model or gradient takes `size`."""
     if isinstance(method.events, WaitFree):
         return method.events.sent
@@ -224,26 +224,26 @@ def _bytes(method: methods.Method, throughput: Throughput, size: int) -> int:
     return size * 2 * throughput.gradients
 
 
-def _earlier_bytes(session: RunContext, events: object) -> int:
+def _earlier_bytes(context: RunContext, events: object) -> int:
     """Returns the bytes that wait-free workers sent before a restore.
 
-    `events` must be at the step of `session.state`. Checkpoints then record its count too.
+    `events` must be at the step of `context.state`. Checkpoints then record its count too.
     """
     if not isinstance(events, WaitFree):
         return 0
-    until, n = session.run.traffic.bytes_until, session.run.settings.nodes
+    until, n = context.run.traffic.bytes_until, context.run.settings.nodes
 
     def excess(step: int) -> int:  # It is whole, so that a resumed run recovers `earlier` exactly.
         return round(events.sent / n - until(step))
 
-    earlier = -excess(int(session.state.step))
-    if isinstance(saver := session.checkpoints, Checkpoints):
-        usual, before = saver.describe, session.bytes_offset + earlier
+    earlier = -excess(int(context.state.step))
+    if isinstance(saver := context.checkpoints, Checkpoints):
+        usual, before = saver.describe, context.bytes_offset + earlier
         saver.describe = lambda t: usual(t) | {"bytes_sent": until(t) + before + excess(t)}
     return earlier
 
 
-def _state_of_nodes(method: methods.Method, n: int, step: int) -> TrainState:
+def _state_of_nodes(method: methods.ReadySimulation, n: int, step: int) -> TrainState:
     """Returns the state of n workers. With a parameter server, each gets that of the server."""
     state = dataclasses.replace(method.state(), step=jnp.int32(step))
     return jax.tree.map(lambda x: jnp.broadcast_to(x, (n, *x.shape[1:])) if x.ndim else x, state)

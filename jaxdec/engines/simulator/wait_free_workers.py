@@ -16,10 +16,10 @@ from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.keywords import STEP
 from jaxdec.engines.asynchronous import build
-from jaxdec.engines.node import Model, make_pure_gradient, stacked, update_keywords
+from jaxdec.engines.node import NodeModel, make_pure_gradient, stacked, update_keywords
 from jaxdec.engines.simulator import tape
 from jaxdec.engines.simulator.ad_psgd import Gradient
-from jaxdec.engines.simulator.mailboxes import EMPTY, Call, Mailbox, MailboxGossip, refuse
+from jaxdec.engines.simulator.mailboxes import EMPTY, Mailbox, MailboxCall, MailboxGossip, refuse
 from jaxdec.engines.simulator.tape import put, take
 from jaxdec.run import execution, schedules
 from jaxdec.run.program import Program
@@ -37,7 +37,7 @@ def make(run: Run, start: TrainState, gradient: Callable[[], Gradient]) -> "Work
     """Returns workers that begin with `start`. Only those without a tape create a `gradient`."""
     program, n = run.program, run.settings.nodes
     build.warn_of_unknown_schedules(program)
-    models = Model(start.params, start.opt_state, start.statistics)
+    models = NodeModel(start.params, start.opt_state, start.statistics)
     one = jax.eval_shape(take, models, 0)
     calls = _calls_of(program, one.opt_state)
     mailboxes = [(_zeros(x.arrays, x.slots), np.zeros(x.slots, np.int32)) for x in calls]
@@ -56,7 +56,9 @@ def make(run: Run, start: TrainState, gradient: Callable[[], Gradient]) -> "Work
 class OneByOne:
     """Workers that take two calls for each update. Their messages are in the host's memory."""
 
-    def __init__(self, program: Program, models: Model, calls: list[Call], gradient: Gradient):
+    def __init__(
+        self, program: Program, models: NodeModel, calls: list[MailboxCall], gradient: Gradient
+    ):
         self.calls, self._gradient = calls, gradient
         self._models = [take(models, i) for i in range(program.settings.nodes)]
         self._update = jax.jit(functools.partial(_updated, program, calls))
@@ -81,7 +83,7 @@ class OneByOne:
         metrics, grads, statistics = self._gradient(worker, model, count)
         mailboxes = [self._mailbox(worker, *each) for each in enumerate(reads)]
         *new, posted = self._update(worker, count, step, grads, *model[:2], mailboxes)
-        self._models[worker] = Model(new[0], new[1], statistics)
+        self._models[worker] = NodeModel(new[0], new[1], statistics)
         is_due, arrays = jax.device_get(posted)
         for messages, entry, message in zip(self._messages, writes, arrays, strict=True):
             messages[entry] = message
@@ -104,7 +106,12 @@ class OnTape(tape.Tape):
     """Workers that note their updates. Each call's messages are rows of arrays on the device."""
 
     def __init__(
-        self, run: Run, models: Model, calls: list[Call], play: Callable[..., Any], due: _Due
+        self,
+        run: Run,
+        models: NodeModel,
+        calls: list[MailboxCall],
+        play: Callable[..., Any],
+        due: _Due,
     ):
         super().__init__(run, 3 + sum(1 + call.slots for call in calls))
         self.calls, self._play, self._due = calls, play, due
@@ -147,13 +154,13 @@ def _zeros(arrays: list[Any], rows: int) -> list[np.ndarray]:
 
 
 def _play(
-    applied: Callable[..., Any], calls: list[Call], metrics: PyTree, held: Any, *inputs: Any
+    applied: Callable[..., Any], calls: list[MailboxCall], metrics: PyTree, held: Any, *inputs: Any
 ) -> Any:
     """Computes the updates of a tape. `held` is the models and messages of all workers."""
     frozen, batches, updates, count = inputs
     ends = np.cumsum([3, len(calls), *(call.slots for call in calls)])[:-1]
 
-    def prepared(i: Any, models: Model, messages: PyTree) -> Any:
+    def prepared(i: Any, models: NodeModel, messages: PyTree) -> Any:
         (worker, *_), _, *reads = jnp.split(updates[i], ends)
         mailboxes = []
         for call, arrays, entries in zip(calls, messages, reads, strict=True):
@@ -174,7 +181,7 @@ def _play(
     return held, found
 
 
-def _applied(program: Program, calls: list[Call], *given: Any) -> Any:
+def _applied(program: Program, calls: list[MailboxCall], *given: Any) -> Any:
     """Returns whether each call sends, their messages, a worker's next model, and its metrics."""
     (model, mailboxes), batch, frozen, worker, count, step = given
     metrics, grads, statistics = make_pure_gradient(program)(
@@ -183,7 +190,7 @@ def _applied(program: Program, calls: list[Call], *given: Any) -> Any:
     params, opt_state, posted = _updated(
         program, calls, worker, count, step, grads, *model[:2], mailboxes
     )
-    return *posted, Model(params, opt_state, statistics), metrics
+    return *posted, NodeModel(params, opt_state, statistics), metrics
 
 
 def _due(traced: jax.stages.Traced, n: int) -> _Due | None:
@@ -205,7 +212,7 @@ def _due(traced: jax.stages.Traced, n: int) -> _Due | None:
     return lambda worker, count, step: table(count * by_count, step * by_step)[worker]
 
 
-def _updated(program: Program, calls: list[Call], worker: jax.Array, *given: Any) -> PyTree:
+def _updated(program: Program, calls: list[MailboxCall], worker: jax.Array, *given: Any) -> PyTree:
     """Runs `_step` where `axis_index` is `worker`. Only what depends on that is batched.
 
     In place of its weights, each of the mailboxes has the entries of its messages.
@@ -232,7 +239,7 @@ def _step(program: Program, mailboxes: list[Mailbox] | None, extra: Any, *given:
     # The pattern that was found could make `step` the phase.
     algorithm = dataclasses.replace(program.algorithm, found=None)
     if program.settings.asynchronous.schedule == "global":
-        algorithm = schedules.following(algorithm, step, count)
+        algorithm = schedules.with_step_schedule(algorithm, step, count)
     else:
         step = count
     tx = algorithm.with_schedule(lambda _: program.settings.schedule(step))(gossip)
@@ -242,7 +249,7 @@ def _step(program: Program, mailboxes: list[Mailbox] | None, extra: Any, *given:
     return optax.apply_updates(params, updates), state, gossip.calls
 
 
-def _calls_of(program: Program, state: PyTree) -> list[Call]:
+def _calls_of(program: Program, state: PyTree) -> list[MailboxCall]:
     """Traces the method, and returns its calls. Only the shapes of their arrays may be used."""
     if program.algorithm.evaluates_loss:
         refuse("an optimizer that needs value_fn", "pass another")

@@ -127,12 +127,14 @@ class CallbackRunner:
         if any_process(False):
             raise PeerLostError(f"a callback failed on another process at step {step}; see its log")
         if any_process(bool(progress.logged)):
-            self._log.from_callbacks(step, progress.logged if is_alone else self._of_all(progress))
+            self._log.from_callbacks(
+                step, progress.logged if is_alone else self._logged_by_any_process(progress)
+            )
         if any_process(progress.keeps_model):
             self._keep(best.Best(step, array_names.named_leaves(mean())))
         return any_process(progress.stops)
 
-    def _of_all(self, progress: Progress) -> dict[str, float]:
+    def _logged_by_any_process(self, progress: Progress) -> dict[str, float]:
         """Returns the numbers that any process has logged. For each name, the first one counts."""
         merged: dict[str, float] = {}
         differing = set()

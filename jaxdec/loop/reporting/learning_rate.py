@@ -9,7 +9,7 @@ from jaxdec.algorithms import scaling
 from jaxdec.config.settings import Settings
 
 
-def of_step(settings: Settings, step: int) -> float | None:
+def rate_at_step(settings: Settings, step: int) -> float | None:
     """Returns the rate of the `step`-th update, or None if it is unknown or differs by node."""
     config, scaled, count = settings.config, settings.scaled, step - 1
     on_clock = config.clock.method in ("parameter_server", "wait_free")

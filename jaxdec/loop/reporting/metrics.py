@@ -95,7 +95,7 @@ class StepClock:
         return self._all / (time.perf_counter() - self._start)
 
 
-class Window:
+class MetricBuffer:
     """Buffers per-node training metrics until they are logged.
 
     Args:
@@ -337,7 +337,7 @@ class RunLog:
     def _print_line(self, step: int) -> None:
         self._printed_at = time.monotonic()
         if not (self.quiet or self._progress.is_shown):
-            self.note(f"step {step}  {self._shown(self._latest)}")
+            self.note(f"step {step}  {self._status_text(self._latest)}")
 
     def record(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Logs metrics at `step`. Each is a scalar or a per-node list, which may contain None."""
@@ -357,7 +357,7 @@ class RunLog:
         self._latest |= {label: record[name] for name, label in labels.items() if name in record}
         # A narrow terminal drops the last fields, so the loss and the test metrics come first.
         ordered = sorted(self._latest, key=lambda label: label in SHOWN_LAST)
-        self._progress.set_status(self._shown(ordered))
+        self._progress.set_status(self._status_text(ordered))
         if "train/loss" in record and time.monotonic() > self._printed_at + LINE_SECONDS:
             self._print_line(step)
 
@@ -396,7 +396,7 @@ class RunLog:
         record = next(record for record in reversed(self.history) if "consensus_distance" in record)
         return scores | {name: value for name, value in record.items() if name != "step"}
 
-    def _shown(self, labels: Iterable[str]) -> str:
+    def _status_text(self, labels: Iterable[str]) -> str:
         return "  ".join(f"{label} {self._latest[label]:.4g}" for label in labels)
 
 

@@ -22,12 +22,12 @@ def mark(run: Run, folder: storage.Path, *, has_other_task: bool) -> None:
     if has_other_task or any(
         saved[field] != run.config[field] for field in fields(run.program, run.data)
     ):
-        marked = outdated(read_records(folder))
+        marked = mark_outdated(read_records(folder))
         text = "".join(json.dumps(with_null(each)) + "\n" for each in marked)
         workdir.write_whole(folder / "metrics.jsonl", text)
 
 
-def outdated(records: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def mark_outdated(records: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Returns the records of a log, with all evaluations marked."""
     return [x | {OUTDATED: 1} if "consensus_distance" in x else x for x in records]
 

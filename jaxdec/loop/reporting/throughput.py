@@ -30,7 +30,7 @@ MAX_HOST_SHARE = 0.5
 MAX_CALL_SECONDS = 0.05
 
 
-class Tally(NamedTuple):
+class BatchTally(NamedTuple):
     """Sums over some batches, each of which belongs to one node."""
 
     batches: float = 0.0
@@ -41,8 +41,8 @@ class Tally(NamedTuple):
     host: float = 0.0  # The host's part of `seconds`, in steps that found the devices idle.
     pairs: float = 0.0  # The sentence pairs. In translation, `batch_size` counts tokens instead.
 
-    def plus(self, other: "Tally") -> "Tally":
-        return Tally(*map(operator.add, self, other))
+    def plus(self, other: "BatchTally") -> "BatchTally":
+        return BatchTally(*map(operator.add, self, other))
 
 
 class WorkCounter:
@@ -52,13 +52,13 @@ class WorkCounter:
         self._program = program
         self._peak_seconds: dict[Hashable, float] = {}
 
-    def __call__(self, batch: data.Batch) -> Tally:
+    def __call__(self, batch: data.Batch) -> BatchTally:
         shapes = _shapes(batch)
         if shapes not in self._peak_seconds:
             self._peak_seconds[shapes] = _peak_seconds(self._program, batch)
         nodes = len(jax.tree.leaves(batch)[0])
         peak_seconds = nodes * self._peak_seconds[shapes]
-        return Tally(nodes, count_tokens(batch), peak_seconds, pairs=_count_pairs(batch))
+        return BatchTally(nodes, count_tokens(batch), peak_seconds, pairs=_count_pairs(batch))
 
 
 class Throughput:
@@ -76,14 +76,14 @@ class Throughput:
         self._note = note
         self._warns_of_data = True
         self._warns_of_host = program.placement.platform != "cpu"
-        self._total = Tally()
-        self._recent = Tally()
+        self._total = BatchTally()
+        self._recent = BatchTally()
 
-    def lap(self, tally: Tally, steps_per_second: float) -> dict[str, float]:
+    def lap(self, tally: BatchTally, steps_per_second: float) -> dict[str, float]:
         """Returns the figures for a log record. `tally` covers the time since the previous one."""
         self._total = self._total.plus(tally)
         kept = math.exp(-tally.seconds / RECENT_SECONDS)
-        recent = self._recent = tally.plus(Tally(*(kept * x for x in self._recent)))
+        recent = self._recent = tally.plus(BatchTally(*(kept * x for x in self._recent)))
         if self._warns_of_data and _exceeds(recent.waited, MAX_WAIT_SHARE, recent.seconds):
             self._note(
                 f"warning: training waits for data {recent.waited / recent.seconds:.0%} of the "
@@ -105,7 +105,7 @@ class Throughput:
         found = self._figures(self._total, steps_per_second)
         return {"steps_per_second": steps_per_second} | found
 
-    def _figures(self, tally: Tally, steps_per_second: float) -> dict[str, float]:
+    def _figures(self, tally: BatchTally, steps_per_second: float) -> dict[str, float]:
         if not tally.batches:
             return {}
         rate = steps_per_second * self._program.settings.nodes / tally.batches
@@ -145,11 +145,11 @@ class BatchClock(StepClock):
       host_seconds: The host's time since `end_lap`, for the steps that found the devices idle.
     """
 
-    def __init__(self, skip: int, count_work: Callable[[data.Batch], Tally]):
+    def __init__(self, skip: int, count_work: Callable[[data.Batch], BatchTally]):
         super().__init__(skip)
         self._count_work = count_work
         self._compiled: set[Hashable] = set()
-        self._tally = Tally()
+        self._tally = BatchTally()
         self._waits: list[float] = []
         self._latest_wait = 0.0
         self.host_seconds = 0.0
@@ -212,12 +212,12 @@ class BatchClock(StepClock):
         """The seconds since `end_lap` for which the devices have been idle for lack of a batch."""
         return sum(max(wait - self._step_seconds, 0.0) for wait in self._waits)
 
-    def end_lap(self) -> tuple[Tally, float]:
+    def end_lap(self) -> tuple[BatchTally, float]:
         """Returns the tally and the steps per second since the previous call. Pause first."""
         _, before = self._lap
         seconds = self._seconds - before
         tally = self._tally._replace(seconds=seconds, waited=self.waited, host=self.host_seconds)
-        self._tally = Tally()
+        self._tally = BatchTally()
         self.host_seconds = 0.0
         self._waits = []
         return tally, self.lap()
@@ -306,7 +306,7 @@ def model_flops(program: Program, batch: data.Batch) -> flops.Flops:
     trained = len(jax.tree.leaves(model.params))
     is_trained = [i < trained for i in range(len(forward.in_avals))]
     try:
-        counts = flops.of_gradient(forward.jaxpr, is_trained)
+        counts = flops.gradient_flops(forward.jaxpr, is_trained)
     except flops.UncountableError:
         return flops.Flops()
     return flops.Flops({dtype: accumulate * count for dtype, count in counts.items()})

@@ -23,7 +23,7 @@ STEP = "jaxdec_step"
 
 
 @contextlib.contextmanager
-def logging(
+def wandb_logger(
     project: str, folder: storage.Path, config: ConfigDict, start: int
 ) -> Iterator[Callable[[Record], None]]:
     """Yields a function that logs the records of a run that continues after `start` steps.

@@ -54,7 +54,7 @@ def write(arrays: PyTree, out: storage.Path, *, fits_on_device: bool) -> None:
     with as_checkpoint_error(f"writing {out}"):
         out.parent.mkdir(parents=True, exist_ok=True)
         if out.suffix == ".safetensors":
-            _write_safetensors(_unboxed(arrays), out)
+            _write_safetensors(_without_value_suffix(arrays), out)
             return
         if empty := [name for name, x in by_name(arrays).items() if 0 in x.shape]:
             warn(
@@ -130,7 +130,12 @@ def ambiguous_paths(model: pure.Pure) -> dict[str, tuple[str, list[str]]]:
     content of a Flax variable. Either can also be part of a name that the user chose.
     """
     arrays = pure.arrays(model.bind(model.params, model.statistics, model.frozen))
-    leaves = zip(by_name(arrays), jax.tree.leaves_with_path(arrays), _unboxed(arrays), strict=True)
+    leaves = zip(
+        by_name(arrays),
+        jax.tree.leaves_with_path(arrays),
+        _without_value_suffix(arrays),
+        strict=True,
+    )
     found = {}
     for name, (path, _), own in leaves:
         keys = [jax.tree_util.keystr((key,), simple=True) for key in path] or [name]
@@ -139,7 +144,7 @@ def ambiguous_paths(model: pure.Pure) -> dict[str, tuple[str, list[str]]]:
     return found
 
 
-def _unboxed(arrays: PyTree) -> dict[str, Any]:
+def _without_value_suffix(arrays: PyTree) -> dict[str, Any]:
     """Returns the arrays by name, without the ".value" that a Flax variable adds to its path."""
 
     def is_box(x: Any) -> bool:

@@ -94,10 +94,12 @@ class Conversion:
             if isinstance(x, np.ndarray):
                 arrays[name] = np.require(arrays.get(name, x), requirements=["C", "W"])
         if missing := {name: x.sharding for name, x in wanted.items() if name not in arrays}:
-            arrays |= self._initialized(array_names.map_named(arrays.get, like), missing)
+            arrays |= self._initial_optimizer_state(
+                array_names.map_named(arrays.get, like), missing
+            )
         return array_names.map_named(arrays.get, like)
 
-    def _initialized(self, state: TrainState, shardings: Named) -> dict[str, jax.Array]:
+    def _initial_optimizer_state(self, state: TrainState, shardings: Named) -> dict[str, jax.Array]:
         """Returns the named arrays of a new optimizer state, without allocating its other ones."""
         params = state.params
         if self.program.settings.sync is not None:  # The outer optimizer updates its anchors.
@@ -301,7 +303,7 @@ class _Planner:
         """
         fields = {key: self._fields(key) for key in (*keys.values(), *saved)}
         every = {field for path in fields.values() for field in path}
-        reset, averaged = self._outdated(algorithm, every)
+        reset, averaged = self._outdated_fields(algorithm, every)
         ignored = reset | (set() if self._is_same_optimizer else {"hyperparams"})
         adds_counters &= "gradient_step" not in every  # `optax.MultiSteps` skips steps.
         names = {name: key for name, key in keys.items() if ignored.isdisjoint(fields[key])}
@@ -336,7 +338,9 @@ class _Planner:
             )
         return None
 
-    def _outdated(self, algorithm: str, fields: Collection[str]) -> tuple[set[str], set[str]]:
+    def _outdated_fields(
+        self, algorithm: str, fields: Collection[str]
+    ) -> tuple[set[str], set[str]]:
         """Returns those of a state's `fields` that have to be reset, and those to average."""
         before, now = self._before, self._now
         is_resized = before["nodes"] != now["nodes"]

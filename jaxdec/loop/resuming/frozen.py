@@ -130,7 +130,7 @@ def _holds(x: Any, stored: Any) -> bool:
     return np.array_equal(x, stored.read())
 
 
-def restored(run: Run, folder: storage.Path) -> Run:
+def with_saved_frozen(run: Run, folder: storage.Path) -> Run:
     """Returns a copy of `run` that uses the frozen parameters saved in `folder`."""
     frozen = run.program.model.frozen
     reference = run.program.origin and base_model.read(folder)

@@ -25,7 +25,7 @@ _LARGEST_RISE = 100
 
 
 @dataclasses.dataclass(frozen=True)
-class Source:
+class SourceCheckpoint:
     """The checkpoint that a run starts from."""
 
     folder: storage.Path
@@ -33,7 +33,7 @@ class Source:
     nodes: int
 
 
-def locate_source(config: ConfigDict, like: TrainState) -> Source:
+def locate_source(config: ConfigDict, like: TrainState) -> SourceCheckpoint:
     """Finds the checkpoint that `config.restore` points to, and checks that it is compatible.
 
     All JAX processes must call this, and only the first reads.
@@ -48,7 +48,7 @@ def locate_source(config: ConfigDict, like: TrainState) -> Source:
     """
     folder, step = workdir.split_path(storage.path(config.restore, "config.restore"))
     found = hosts.on_process_0(lambda: _locate(folder, step, config, like), ConfigError)
-    return Source(folder, *found)
+    return SourceCheckpoint(folder, *found)
 
 
 def _locate(
@@ -89,7 +89,7 @@ def _check_rise_of_rate(folder: storage.Path, step: int, config: ConfigDict) -> 
         warn(problem)  # The option may have been set for another reason.
 
 
-def conversion_from(source: Source, run: Run) -> conversion.Conversion:
+def conversion_from(source: SourceCheckpoint, run: Run) -> conversion.Conversion:
     """Returns how to convert the checkpoint `source` of another run to the state of `run`.
 
     All JAX processes must call this, and only the first reads.
@@ -103,7 +103,7 @@ def conversion_from(source: Source, run: Run) -> conversion.Conversion:
     )
 
 
-def _plan(source: Source, run: Run) -> dict[str, Any]:
+def _plan(source: SourceCheckpoint, run: Run) -> dict[str, Any]:
     """Returns the fields of the conversion, for JSON."""
     named = f"config.restore={source.folder}"
     before = workdir.read_config(source.folder, named) | {"nodes": source.nodes}
@@ -117,7 +117,9 @@ def _plan(source: Source, run: Run) -> dict[str, Any]:
     return vars(converting) | {x: list(getattr(converting, x)) for x in _SETS} | {"program": None}
 
 
-def restored_state(source: Source, run: Run, read: conversion.Reader) -> tuple[TrainState, str]:
+def restored_state(
+    source: SourceCheckpoint, run: Run, read: conversion.Reader
+) -> tuple[TrainState, str]:
     """Returns the state with which `run` starts from `source`, and a line for the log.
 
     `read` reads the checkpoint's arrays.

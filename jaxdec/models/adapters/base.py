@@ -22,7 +22,7 @@ Use = Callable[[Any], Any]
 Path = tuple[Any, ...]
 
 
-class Arrays(NamedTuple):
+class ModelArrays(NamedTuple):
     """A model's arrays: its trained parameters, state (`statistics`) and frozen parameters."""
 
     params: PyTree  # trained, and averaged with neighbours
@@ -36,7 +36,7 @@ class Adapter(abc.ABC):
 
     An adapter can be pickled if the model can.
 
-    Each framework's module has a function `split` that returns an adapter and its `Arrays`.
+    Each framework's module has a function `split` that returns an adapter and its `ModelArrays`.
 
     Attributes:
       key_types: The PRNG implementation of each typed random key in the state, by name. `call` and
@@ -50,7 +50,7 @@ class Adapter(abc.ABC):
     stuck: tuple[str, ...] = ()
 
     @abc.abstractmethod
-    def merge(self, arrays: Arrays, key: jax.Array | None = None, train: bool = False) -> Any:
+    def merge(self, arrays: ModelArrays, key: jax.Array | None = None, train: bool = False) -> Any:
         """Rebuilds the model from `arrays`, in training mode if `train` is set.
 
         The model's random numbers, such as dropout masks, derive from `key`.
@@ -64,7 +64,7 @@ class Adapter(abc.ABC):
         """
 
     @abc.abstractmethod
-    def layouts(self, arrays: Arrays) -> Iterator[PyTree]:
+    def layouts(self, arrays: ModelArrays) -> Iterator[PyTree]:
         """Yields the parameters in each pytree structure that is usual in the model's framework.
 
         A user's optax mask or label tree may be written for any of these structures. The most
@@ -93,7 +93,7 @@ class Adapter(abc.ABC):
             )
         return before
 
-    def compute_dtypes(self, arrays: Arrays) -> PyTree:
+    def compute_dtypes(self, arrays: ModelArrays) -> PyTree:
         """Returns the dtype in which the layers use each parameter."""
         return jax.tree.map(lambda x: jnp.dtype(x.dtype), arrays.params)
 
@@ -107,16 +107,16 @@ class Adapter(abc.ABC):
         train: bool,
     ) -> tuple[Any, PyTree]:
         """Rebuilds the model from its arrays, and returns `f(model)` and the model's new state."""
-        arrays = Arrays(params, self._with_typed_keys(statistics), frozen)
+        arrays = ModelArrays(params, self._with_typed_keys(statistics), frozen)
         result, model = self._apply(f, arrays, key, train)
         return result, with_key_data(self.statistics_after(model, statistics))
 
     def bind(self, params: PyTree, statistics: PyTree, frozen: PyTree) -> Any:
         """Rebuilds the model from its arrays, in evaluation mode."""
-        return self.merge(Arrays(params, self._with_typed_keys(statistics), frozen))
+        return self.merge(ModelArrays(params, self._with_typed_keys(statistics), frozen))
 
     def _apply(
-        self, f: Callable[[Any], Any], arrays: Arrays, key: jax.Array | None, train: bool
+        self, f: Callable[[Any], Any], arrays: ModelArrays, key: jax.Array | None, train: bool
     ) -> tuple[Any, Any]:
         """Returns `f(model)`, and the model."""
         model = self.merge(arrays, key, train)

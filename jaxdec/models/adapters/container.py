@@ -8,7 +8,7 @@ import jax
 from flax import nnx
 
 from jaxdec.models.adapters import flax_nnx, pytree
-from jaxdec.models.adapters.base import Adapter, Arrays, PyTree, Use, by_name, selects
+from jaxdec.models.adapters.base import Adapter, ModelArrays, PyTree, Use, by_name, selects
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -24,10 +24,10 @@ class ContainerAdapter(Adapter):
     """
 
     modules: flax_nnx.NnxAdapter
-    names: Arrays
+    names: ModelArrays
     rest: pytree.PytreeAdapter
 
-    def merge(self, arrays: Arrays, key: jax.Array | None = None, train: bool = False) -> Any:
+    def merge(self, arrays: ModelArrays, key: jax.Array | None = None, train: bool = False) -> Any:
         modules = self.modules.merge(self._of_modules(arrays), key, train)
         return _filled(self.rest.merge(arrays, key, train), modules)
 
@@ -42,17 +42,17 @@ class ContainerAdapter(Adapter):
         explicit = {name: x for name, x in before.items() if name in self.rest.constants}
         return before | self.rest.with_returned_state(state, explicit)
 
-    def layouts(self, arrays: Arrays) -> Iterator[PyTree]:
+    def layouts(self, arrays: ModelArrays) -> Iterator[PyTree]:
         for modules in self.modules.layouts(self._of_modules(arrays)):
             yield _filled(next(self.rest.layouts(arrays)), modules)
         yield nnx.state(self.merge(arrays), nnx.Param)
 
-    def _of_modules(self, arrays: Arrays) -> Arrays:
+    def _of_modules(self, arrays: ModelArrays) -> ModelArrays:
         return jax.tree.map((arrays.params | arrays.statistics | arrays.frozen).get, self.names)
 
 
 @dataclasses.dataclass(frozen=True)
-class _Module:
+class _ModulePlaceholder:
     """A placeholder for an NNX module that was taken out of the pytree that contained it."""
 
     name: str
@@ -63,7 +63,9 @@ def _is_module(x: Any) -> bool:
 
 
 def _filled(tree: PyTree, modules: Any) -> PyTree:
-    return jax.tree.map(lambda x: modules.get(x.name) if isinstance(x, _Module) else x, tree)
+    return jax.tree.map(
+        lambda x: modules.get(x.name) if isinstance(x, _ModulePlaceholder) else x, tree
+    )
 
 
 def modules_in(tree: PyTree) -> dict[str, Any]:
@@ -73,7 +75,7 @@ def modules_in(tree: PyTree) -> dict[str, Any]:
 
 def split(
     tree: PyTree, trainable: Any, use: Use | None, state: Collection[str] = ()
-) -> tuple[ContainerAdapter, Arrays]:
+) -> tuple[ContainerAdapter, ModelArrays]:
     """Splits a pytree that contains NNX modules into its static structure and its arrays.
 
     The filter `trainable` selects the parameters to train by their paths. For example, if `tree` is
@@ -84,7 +86,9 @@ def split(
     of the modules that count as state instead.
     """
     modules = modules_in(tree)
-    leaves = [_Module(n) if n in modules else x for n, x in by_name(tree, _is_module).items()]
+    leaves = [
+        _ModulePlaceholder(n) if n in modules else x for n, x in by_name(tree, _is_module).items()
+    ]
     marked = jax.tree.unflatten(jax.tree.structure(tree, _is_module), leaves)
 
     def is_trained(path: tuple[Any, ...], x: Any) -> bool:
@@ -97,8 +101,10 @@ def split(
     use_rest = None if use is None else lambda rest: use(_filled(rest, nnx.clone(modules)))
     graph, nested = flax_nnx.split(modules, is_trained, use_modules, state)
     rest, flat = pytree.split(marked, trainable, use_rest)
-    names = Arrays(*(jax.tree.unflatten(jax.tree.structure(x), list(by_name(x))) for x in nested))
-    arrays = Arrays(
+    names = ModelArrays(
+        *(jax.tree.unflatten(jax.tree.structure(x), list(by_name(x))) for x in nested)
+    )
+    arrays = ModelArrays(
         *(by_name(inside) | beside for inside, beside in zip(nested, flat, strict=True))
     )
     norms = graph.batch_norms | rest.batch_norms

@@ -17,7 +17,7 @@ from flax.traverse_util import flatten_dict, unflatten_dict
 
 from jaxdec.models.adapters.base import (
     Adapter,
-    Arrays,
+    ModelArrays,
     Path,
     PyTree,
     Use,
@@ -45,7 +45,7 @@ class LinenAdapter(Adapter):
     streams: tuple[str, ...]
     fp8_layers: frozenset[Path]
 
-    def merge(self, arrays: Arrays, key: jax.Array | None = None, train: bool = False) -> Any:
+    def merge(self, arrays: ModelArrays, key: jax.Array | None = None, train: bool = False) -> Any:
         variables = {"params": _all_params(arrays), **arrays.statistics}
         if not train:
             return self.module.bind(variables)
@@ -55,7 +55,7 @@ class LinenAdapter(Adapter):
         return self.module.bind(variables, rngs=_rngs(self.streams, key), mutable=sorted(mutable))
 
     def _apply(
-        self, f: Callable[[Any], Any], arrays: Arrays, key: jax.Array | None, train: bool
+        self, f: Callable[[Any], Any], arrays: ModelArrays, key: jax.Array | None, train: bool
     ) -> tuple[Any, Any]:
         """In evaluation, `has_rng` is false, but `make_rng` works, as a VAE needs."""
         if train:
@@ -90,7 +90,7 @@ class LinenAdapter(Adapter):
             }
         )
 
-    def layouts(self, arrays: Arrays) -> Iterator[PyTree]:
+    def layouts(self, arrays: ModelArrays) -> Iterator[PyTree]:
         for tree in (arrays.params, _all_params(arrays), {"params": _all_params(arrays)}):
             yield tree
             yield freeze(tree)
@@ -143,7 +143,7 @@ def initialize(
     return jax.jit(lambda key: init(key, jax.tree.map(jnp.zeros_like, shapes)))(key)
 
 
-def split(model: Any, trainable: Any, use: Use | None) -> tuple[LinenAdapter, Arrays]:
+def split(model: Any, trainable: Any, use: Use | None) -> tuple[LinenAdapter, ModelArrays]:
     """Splits a Linen model into its static structure and its arrays.
 
     `model` is a bound module or a (module, variables) pair. The filter `trainable` selects the
@@ -181,10 +181,10 @@ def split(model: Any, trainable: Any, use: Use | None) -> tuple[LinenAdapter, Ar
         seen.paths_of(fp8_ops.Fp8DotGeneralBase),
         batch_norms=frozenset(name_of(path) for path in statistics if path[1:-1] in norms),
     )
-    return adapter, Arrays(*map(unflatten_dict, (params, statistics, frozen)))
+    return adapter, ModelArrays(*map(unflatten_dict, (params, statistics, frozen)))
 
 
-def _all_params(arrays: Arrays) -> PyTree:
+def _all_params(arrays: ModelArrays) -> PyTree:
     return unflatten_dict(flatten_dict(arrays.params) | flatten_dict(arrays.frozen))
 
 

@@ -12,7 +12,7 @@ from flax import nnx
 
 from jaxdec.models.adapters.base import (
     Adapter,
-    Arrays,
+    ModelArrays,
     Path,
     PyTree,
     Use,
@@ -50,7 +50,7 @@ class NnxAdapter(Adapter):
     sown: PyTree
     pinned: frozenset[tuple[Path, str]]
 
-    def merge(self, arrays: Arrays, key: jax.Array | None = None, train: bool = False) -> Any:
+    def merge(self, arrays: ModelArrays, key: jax.Array | None = None, train: bool = False) -> Any:
         streams = self.streams if key is None else _seeded(self.streams, key)
         model = nnx.merge(self.graph, *arrays, streams, self.sown, copy=True)
         modules = dict(nnx.iter_modules(model))
@@ -73,7 +73,7 @@ class NnxAdapter(Adapter):
     def assignable(self, model: Any) -> dict[str, Any]:
         return by_name(nnx.state(model))
 
-    def layouts(self, arrays: Arrays) -> Iterator[PyTree]:
+    def layouts(self, arrays: ModelArrays) -> Iterator[PyTree]:
         assigned = nnx.filter_state(arrays.statistics, nnx.Param)
         for state in (arrays.params, nnx.merge_state(arrays.params, arrays.frozen, assigned)):
             yield state
@@ -81,7 +81,7 @@ class NnxAdapter(Adapter):
             yield nnx.to_pure_dict(state)
         yield nnx.merge(self.graph, *arrays, self.streams, self.sown, copy=True)
 
-    def compute_dtypes(self, arrays: Arrays) -> PyTree:
+    def compute_dtypes(self, arrays: ModelArrays) -> PyTree:
         casting = {
             path: module.dtype
             for path, module in nnx.iter_modules(self.merge(arrays))
@@ -96,7 +96,7 @@ class NnxAdapter(Adapter):
 
 def split(
     model: Any, trainable: Any, use: Use | None, state: Collection[str] = ()
-) -> tuple[NnxAdapter, Arrays]:
+) -> tuple[NnxAdapter, ModelArrays]:
     """Splits an NNX module, or a dict of modules, into its static structure and its arrays.
 
     The filter `trainable` selects the parameters to train, by default every `nnx.Param` that is not
@@ -123,7 +123,7 @@ def split(
     # Variables may hold Python numbers, as in `nnx.Param(1.0)`.
     arrays = jax.tree.map(
         lambda x: jnp.asarray(x) if isinstance(x, int | float) else x,
-        Arrays(params, statistics, frozen),
+        ModelArrays(params, statistics, frozen),
     )
     emptied = nnx.map_state(lambda _, variable: variable.replace(()), sown)
     untrained = nnx.merge_state(frozen, nnx.filter_state(statistics, nnx.Param))

@@ -13,7 +13,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.models.adapters import equinox
 from jaxdec.models.adapters.base import (
     Adapter,
-    Arrays,
+    ModelArrays,
     PyTree,
     Use,
     by_name,
@@ -73,7 +73,7 @@ class PytreeAdapter(Adapter):
     training_flags: list[str]
     state_path: tuple[Any, ...] | None
 
-    def merge(self, arrays: Arrays, key: jax.Array | None = None, train: bool = False) -> Any:
+    def merge(self, arrays: ModelArrays, key: jax.Array | None = None, train: bool = False) -> Any:
         leaves = self.constants | arrays.frozen | arrays.statistics | arrays.params
         leaves |= dict.fromkeys(self.training_flags if train else self.inference_flags, not train)
         return self.structure.unflatten([leaves[name] for name in self.constants])
@@ -97,7 +97,7 @@ class PytreeAdapter(Adapter):
                 )
         return after
 
-    def layouts(self, arrays: Arrays) -> Iterator[PyTree]:
+    def layouts(self, arrays: ModelArrays) -> Iterator[PyTree]:
         tree = self.merge(arrays, train=True)
         if self.state_path is not None and isinstance(tree, tuple):
             yield tree[0]
@@ -111,7 +111,7 @@ class PytreeAdapter(Adapter):
         vars(self).update(state, structure=jax.tree.structure(state["structure"]))
 
 
-def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[PytreeAdapter, Arrays]:
+def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[PytreeAdapter, ModelArrays]:
     """Splits a pytree model into its static structure and its arrays.
 
     Leaves that are not arrays stay constant. The filter `trainable` selects the parameters to
@@ -149,7 +149,7 @@ def split(tree: PyTree, trainable: Any, use: Use | None) -> tuple[PytreeAdapter,
         batch_norms=equinox.batch_norms(tree),
         stuck=tuple(stuck),
     )
-    return adapter, Arrays(params, state, frozen)
+    return adapter, ModelArrays(params, state, frozen)
 
 
 def _is_selected(trainable: Any, name: str, x: Any) -> bool:

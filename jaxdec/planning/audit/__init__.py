@@ -335,7 +335,7 @@ def analyze(
     start = time.perf_counter()
     compiled = lowered.compile(compiler_options=AHEAD_OF_TIME.get(target.platform))
     seconds = time.perf_counter() - start
-    schedule = read(hlo.Module(str(compiled.as_text())), mesh, _hosts(mesh, target), marked)
+    schedule = read(hlo.HloModule(str(compiled.as_text())), mesh, _hosts(mesh, target), marked)
     peak_s = peak_s or sum(x.flops for x in schedule.operations) / target.chip.flops
     roofline = sum(x.seconds(target.chip) for x in schedule.operations)
     compute, source = peak_s / flops.TYPICAL_MFU, flops.ASSUMPTION

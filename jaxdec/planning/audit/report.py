@@ -8,7 +8,7 @@ from rich.table import Table
 
 from jaxdec.planning.audit import Audit, Compiled, spans_hosts
 from jaxdec.planning.audit.memory import Memory
-from jaxdec.planning.audit.schedule import Transfer
+from jaxdec.planning.audit.schedule import Collective
 from jaxdec.planning.audit.targets import Chip
 from jaxdec.planning.runtime import audited
 from jaxdec.planning.runtime.report import WITHOUT_HOST
@@ -100,7 +100,7 @@ def _phase(compiled: Compiled, chip: Chip) -> dict[str, Any]:
     }
 
 
-def _counts(transfers: list[Transfer]) -> dict[str, int]:
+def _counts(transfers: list[Collective]) -> dict[str, int]:
     return dict(collections.Counter(transfer.kind for transfer in transfers))
 
 

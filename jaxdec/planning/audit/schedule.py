@@ -27,7 +27,7 @@ _FREE = frozenset(
 
 
 @dataclasses.dataclass(frozen=True)
-class Transfer:
+class Collective:
     """One collective operation, such as an all-reduce, in a compiled training step.
 
     Attributes:
@@ -80,10 +80,10 @@ class Schedule:
     """
 
     operations: Sequence[Operation]
-    transfers: Sequence[Transfer]
+    transfers: Sequence[Collective]
 
     @property
-    def gossip(self) -> list[Transfer]:
+    def gossip(self) -> list[Collective]:
         """The collectives that communicate between data-parallel replicas of the model."""
         return [transfer for transfer in self.transfers if transfer.is_gossip]
 
@@ -108,7 +108,7 @@ class Schedule:
         waits = {each.done for each in self.transfers if not each.is_gossip}
         return any(self._awaited[each.start] in waits for each in self.gossip)
 
-    def share_in_flight(self, transfers: Iterable[Transfer], chip: Chip | None = None) -> float:
+    def share_in_flight(self, transfers: Iterable[Collective], chip: Chip | None = None) -> float:
         """Returns the fraction of the step's FLOPs that overlap at least one of `transfers`.
 
         The overlap ends where the step waits for the transfer, or for one that is queued behind it.
@@ -145,7 +145,7 @@ class Schedule:
                 earliest[each.stream] = needs_launch
         return awaited
 
-    def spans_all_products(self, transfers: Sequence[Transfer]) -> bool:
+    def spans_all_products(self, transfers: Sequence[Collective]) -> bool:
         """Returns whether the transfers start before the first matmul and end after the last."""
         products = [i for i, operation in enumerate(self.operations) if operation.flops]
         if not products or not transfers:
@@ -155,7 +155,7 @@ class Schedule:
         return min(starts) < products[0] and max(ends) > products[-1]
 
 
-def read(module: hlo.Module, mesh: Mesh, hosts: Sequence[int], marked: bool = False) -> Schedule:
+def read(module: hlo.HloModule, mesh: Mesh, hosts: Sequence[int], marked: bool = False) -> Schedule:
     """Lists the computations and collectives of a compiled training step in execution order.
 
     Args:
@@ -165,8 +165,8 @@ def read(module: hlo.Module, mesh: Mesh, hosts: Sequence[int], marked: bool = Fa
       marked: whether the step marks its gossip, as those from `Nodes.jit` do.
     """
     operations: list[Operation] = []
-    transfers: list[Transfer] = []
-    in_flight: dict[str, Transfer] = {}  # By the latest instruction of each.
+    transfers: list[Collective] = []
+    in_flight: dict[str, Collective] = {}  # By the latest instruction of each.
     for computation, each in module.scheduled():
         index = len(operations)
         if (kind := module.collective(each)) is not None:
@@ -187,7 +187,7 @@ def read(module: hlo.Module, mesh: Mesh, hosts: Sequence[int], marked: bool = Fa
 
 
 def _operations(
-    module: hlo.Module, computation: str, instruction: hlo.Instruction, times: int = 1
+    module: hlo.HloModule, computation: str, instruction: hlo.Instruction, times: int = 1
 ) -> Iterator[Operation]:
     """Yields the cost of `times` executions of an instruction, descending into loops and calls."""
     if instruction.is_attention:
@@ -206,7 +206,7 @@ def _operations(
 
 
 def _transfer(
-    module: hlo.Module,
+    module: hlo.HloModule,
     computation: str,
     instruction: hlo.Instruction,
     kind: str,
@@ -214,7 +214,7 @@ def _transfer(
     hosts: Sequence[int],
     index: int,
     marked: bool,
-) -> Transfer:
+) -> Collective:
     coordinates = np.array(np.unravel_index(np.arange(mesh.devices.size), mesh.devices.shape))
     leaving = np.zeros(max(hosts) + 1)
     differ, total, device_bytes = [], 0, 0.0
@@ -229,7 +229,7 @@ def _transfer(
     axes = tuple(np.array(mesh.axis_names)[np.any(differ, axis=0)].tolist())
     stream = hlo.stream_of(instruction) if mesh.devices.flat[0].platform == "gpu" else None
     stray = marked and "node" in axes and not module.is_gossip(instruction)
-    return Transfer(
+    return Collective(
         kind, axes, total, device_bytes, float(leaving.max()), index, index, stream, stray
     )
 
@@ -269,7 +269,7 @@ def _host_traffic(kind: str, size: float, hosts: list[int]) -> list[tuple[int, f
     return [(host, sent) for host in distinct] if len(distinct) > 1 else []
 
 
-class Span(NamedTuple):
+class TimeSpan(NamedTuple):
     """A period of computation or communication in the predicted timeline of a step, in seconds.
 
     `lane` names its row in the timeline plot, such as "compute" or "gossip, between hosts".
@@ -297,7 +297,7 @@ class Prediction(NamedTuple):
     compute_s: float
     transfer_s: float
     ideal_s: float
-    spans: list[Span]
+    spans: list[TimeSpan]
 
 
 def predict(schedule: Schedule, chip: Chip, compute_s: float | None = None) -> Prediction:
@@ -320,8 +320,8 @@ def predict(schedule: Schedule, chip: Chip, compute_s: float | None = None) -> P
 
 
 def _timeline(
-    operations: Sequence[Operation], transfers: Sequence[Transfer], chip: Chip
-) -> tuple[float, list[Span]]:
+    operations: Sequence[Operation], transfers: Sequence[Collective], chip: Chip
+) -> tuple[float, list[TimeSpan]]:
     """Returns the duration of a step, and its intervals of computation and communication."""
     starting = {transfer.start: transfer for transfer in transfers}
     free: dict[str, float] = collections.defaultdict(float)  # When each link and stream is idle.
@@ -329,14 +329,14 @@ def _timeline(
     now, launch, spans = 0.0, 0.0, []
     for index, operation in enumerate(operations):
         if busy := operation.seconds(chip):
-            spans.append(Span("compute", now, busy))
+            spans.append(TimeSpan("compute", now, busy))
             now += busy
         if (transfer := starting.get(index)) is not None:
             queues = _queues(transfer, chip)
             if transfer.stream is not None:
                 launch = max(launch, free[transfer.stream])
             start = max(now, launch, *(free[queue] for queue in queues))
-            spans.append(Span(_lane(transfer), start, seconds(transfer, chip)))
+            spans.append(TimeSpan(_lane(transfer), start, seconds(transfer, chip)))
             end = start + spans[-1].seconds
             free.update(dict.fromkeys(queues, end))
             arrival[transfer.done] = max(arrival[transfer.done], end)
@@ -344,7 +344,7 @@ def _timeline(
     return now, spans
 
 
-def _queues(transfer: Transfer, chip: Chip) -> list[str]:
+def _queues(transfer: Collective, chip: Chip) -> list[str]:
     """Names the link and the stream that a transfer occupies."""
     if chip.gpu is None:  # Each axis of a TPU mesh has links of its own.
         return [_lane(transfer)]
@@ -352,13 +352,13 @@ def _queues(transfer: Transfer, chip: Chip) -> list[str]:
     return [link] if transfer.stream is None else [link, transfer.stream]
 
 
-def seconds(transfer: Transfer, chip: Chip) -> float:
+def seconds(transfer: Collective, chip: Chip) -> float:
     """Returns a transfer's duration without contention, limited by its slowest link."""
     inside = transfer.device_bytes / chip.link_rate
     between = 0.0 if chip.network_rate is None else transfer.host_bytes / chip.network_rate
     return chip.latency + max(inside, between)
 
 
-def _lane(transfer: Transfer) -> str:
+def _lane(transfer: Collective) -> str:
     what = "gossip" if transfer.is_gossip else "+".join(transfer.axes)
     return f"{what}, {'between' if transfer.host_bytes else 'inside'} hosts"

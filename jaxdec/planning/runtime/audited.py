@@ -7,7 +7,7 @@ from typing import Any
 from jaxdec.planning.audit.targets import Target
 from jaxdec.planning.runtime import report
 from jaxdec.planning.runtime.options import Load, load_of, options
-from jaxdec.planning.runtime.profile import Model, Profile
+from jaxdec.planning.runtime.profile import ModelProfile, Profile
 from jaxdec.run.program import Program
 from jaxdec.runtime_model.compute import Compute
 from jaxdec.runtime_model.network import Link
@@ -39,7 +39,7 @@ def scheduled(load: Load, results: Results) -> Load:
     return load._replace(sent_at=tuple(own["sent_at"]), summed_at=tuple(summed["sent_at"]))
 
 
-def profile_of(target: Target, nodes: int, model: Model) -> Profile:
+def profile_of(target: Target, nodes: int, model: ModelProfile) -> Profile:
     """Returns the profile of a target that holds `nodes` nodes. Its compute time is unknown."""
     chip = target.chip
     links = len(set(target.hosts)) if chip.network_rate else len(target.hosts)
@@ -59,7 +59,7 @@ def profile_of(target: Target, nodes: int, model: Model) -> Profile:
 def plan(program: Program, target: Target, results: Results) -> dict[str, Any]:
     """Returns what `jaxdec plan --audit` would write for a profile of the target."""
     nodes, shared = program.settings.nodes, program.placement.nodes_per_device
-    profile = profile_of(target, nodes, Model(program.model_name, program.model.bytes))
+    profile = profile_of(target, nodes, ModelProfile(program.model_name, program.model.bytes))
     profile = dataclasses.replace(
         profile,
         compute=Compute(compute_seconds(results), source="from the audit"),

@@ -11,10 +11,10 @@ import numpy as np
 from jaxdec.distributed.world import World
 from jaxdec.engines.asynchronous import build
 from jaxdec.engines.host.buckets import BYTES
-from jaxdec.engines.host.exchange import Exchange
-from jaxdec.engines.host.rounds import Rounds
+from jaxdec.engines.host.exchange import BackgroundExchange
+from jaxdec.engines.host.rounds import NeighbourTable
 from jaxdec.engines.host.steps import stepper
-from jaxdec.engines.node import Model, make_gradient_fn
+from jaxdec.engines.node import NodeModel, make_gradient_fn
 from jaxdec.loop.run_context import no_gc_of_existing_objects
 from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
@@ -37,10 +37,12 @@ class Steps(NamedTuple):
     wait: np.ndarray
 
 
-class _Stopwatch(Exchange):
-    """Exchanges parameters over MPI like `Exchange`, and adds up the time spent waiting."""
+class _Stopwatch(BackgroundExchange):
+    """A `BackgroundExchange` that adds up the time spent waiting."""
 
-    def __init__(self, world: World, rounds: Rounds, like: Sequence[np.ndarray], steps: int):
+    def __init__(
+        self, world: World, rounds: NeighbourTable, like: Sequence[np.ndarray], steps: int
+    ):
         super().__init__(world, rounds, like, steps)
         self.waited = 0.0
         self._started: list[Future[list[np.ndarray]]] = []
@@ -61,7 +63,7 @@ class _Stopwatch(Exchange):
             self.get(self._started.pop())
 
 
-class Engine:
+class HostStepTimer:
     """Times training steps of `engine="host"` on one fixed batch, without writing any output.
 
     Args:
@@ -104,7 +106,7 @@ class Engine:
                 if not overlaps:
                     exchange.settle()
                 began, before = time.perf_counter(), exchange.waited
-                model = Model(own.params, None, self._program.model.statistics)
+                model = NodeModel(own.params, None, self._program.model.statistics)
                 grads = self._gradient(self._me, model, self._batch, step)[1]
                 jax.block_until_ready(grads)
                 time.sleep(max(0.0, began + least(step) - time.perf_counter()))
@@ -130,7 +132,9 @@ def time_messages(world: World, graph: Topology, size: int, repeats: int) -> np.
     like = [np.zeros(size // 4 // count, np.float32)] * count
     sent = [[each.copy() for each in like] for _ in range(2)]
     seconds = np.zeros(2 + repeats)
-    with Exchange(world, Rounds(graph, world.rank), like, len(seconds)) as exchange:
+    with BackgroundExchange(
+        world, NeighbourTable(graph, world.rank), like, len(seconds)
+    ) as exchange:
         for step in range(len(seconds)):
             began = time.perf_counter()
             buckets = enumerate(sent[step % 2])

@@ -98,12 +98,12 @@ class Option:
     caveat: str | None = None
 
     @property
-    def method(self) -> verdict.Method:
+    def method(self) -> verdict.TrainingMethod:
         """The candidate as the verdict sees it."""
         name = f"gossip on {self.name}" if self.tokens else self.name
         if ALL_REDUCE in self.name:
             name = f"{ALL_REDUCE} in bfloat16" if self.name == ALL_REDUCE else self.name
-        return verdict.Method(name, self.seconds, self.tokens, self.flags, self.caveat)
+        return verdict.TrainingMethod(name, self.seconds, self.tokens, self.flags, self.caveat)
 
 
 class Load(NamedTuple):
@@ -162,7 +162,7 @@ class Load(NamedTuple):
     def placed(self, graph: Topology, network: Network, wire_dtype: str | None) -> Topology:
         """Returns `graph` with the groups of nodes that would average before they send."""
         local = 1 if self.obstacle(wire_dtype) else math.gcd(graph.local, network.devices)
-        return hierarchy.regrouped(graph, local)
+        return hierarchy.regroup_by_host(graph, local)
 
     def work(self, profile: Profile) -> Work:
         """Returns a step's work. Only the last microbatch's backward pass finishes gradients."""
@@ -237,7 +237,7 @@ def load_of(config: ConfigDict, profile: Profile, *, tries_formats: bool = True)
     fields = {"compressor": algorithm.compressor, "keep": algorithm.keep}
 
     is_sparse = algorithm.name == "sparseloco"
-    codec = sparse.Codec((is_sparse and algorithm.keep) or algorithms.outer.KEEP)
+    codec = sparse.SparseCodec((is_sparse and algorithm.keep) or algorithms.outer.KEEP)
     leaves = jax.tree.leaves(model.params)
     forms = Int8(), Int2()
     int8, int2 = (sum(message_bytes(form, x) for x in leaves) / model.bytes for form in forms)

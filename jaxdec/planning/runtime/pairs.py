@@ -14,7 +14,7 @@ from jaxdec.topology import Topology
 from jaxdec.topology import pairs as graph
 
 
-class Pace(NamedTuple):
+class StepCost(NamedTuple):
     """The cost of one AD-PSGD step, defined as one gradient update per worker on average.
 
     Attributes:
@@ -32,7 +32,7 @@ class Pace(NamedTuple):
 
 def pace(
     work: Work, network: Network, topology: Topology, *, mode: str = "delta", steps: int = 100
-) -> Pace:
+) -> StepCost:
     """Simulates AD-PSGD on a virtual clock, and returns its cost per step.
 
     A step is one gradient update per node on average. In the example, a gradient takes 1 second and
@@ -70,6 +70,6 @@ def pace(
     # of squared distances.
     exchanges = events.exchanges / steps
     left = (1 - gap(mixing(events.meetings, n))) ** (exchanges / 2)
-    return Pace(
+    return StepCost(
         last.seconds / steps, cluster.network.sent / steps / n, float(left), 2 * exchanges / n
     )

@@ -31,12 +31,14 @@ class Peers:
     params: PyTree
     kind: Kind
 
-    def work(self, profile: Profile, nodes: int, wire: float) -> pacing.Work:
+    def work(self, profile: Profile, nodes: int, wire: float) -> pacing.Workload:
         """Returns what they exchange if a message has `wire` times the model's bytes."""
         config = copy.deepcopy(self.config)
         config.nodes = nodes  # A recipe's steps may follow it.
         shares = fragments.shares(self.params, self.kind == "exact", config.outer.fragments)
-        return pacing.Work(self.kind, nodes, config.steps, int(wire * profile.model.bytes), shares)
+        return pacing.Workload(
+            self.kind, nodes, config.steps, int(wire * profile.model.bytes), shares
+        )
 
     def speed(self, profile: Profile, link: Link) -> Speed:
         """Returns what they would measure, given their link to the hub."""
@@ -51,7 +53,7 @@ class Peers:
             background_seconds=background,
         )
 
-    def pace(self, profile: Profile, work: pacing.Work) -> pacing.Pace:
+    def pace(self, profile: Profile, work: pacing.Workload) -> pacing.ExchangePace:
         """Returns what "auto" would choose."""
         outer = self.config.outer
         limit = 1e9 * (outer.hub_gb_per_hour or math.inf)
@@ -59,7 +61,7 @@ class Peers:
         return pacing.choose(work, speed, limit, outer.delay, outer.fragments)
 
 
-def step_seconds(work: pacing.Work, speed: Speed, sync: SyncSchedule) -> float:
+def step_seconds(work: pacing.Workload, speed: Speed, sync: SyncSchedule) -> float:
     """Returns the mean time of a step, including the waits for exchanges and for the hub."""
     step = speed.step_seconds
     busy, lasts = pacing.exchange_seconds(work, speed, sync.fragments)

@@ -42,7 +42,7 @@ ENGINES = {
 
 
 @dataclasses.dataclass(frozen=True)
-class Model:
+class ModelProfile:
     """The model whose parameters are sent.
 
     Attributes:
@@ -113,7 +113,7 @@ class Profile:
 
     machine: str
     engine: str
-    model: Model
+    model: ModelProfile
     compute: Compute
     between: Link
     update: float = 0.0

@@ -18,14 +18,14 @@ LEAST_COUPLED_ROWS = 32
 _PRIMES = (251, 257, 263)  # Four times one of them is about `MAX_EVAL_BATCH`.
 
 
-class Coupled(NamedTuple):
+class CoupledBatches(NamedTuple):
     """The test batches of metrics that couple examples. Only the model and the data decide them."""
 
     rows: int
     bytes_per_row: int
 
 
-def coupled(objective: Objective, batch: PyTree) -> Coupled | None:
+def coupled_batches(objective: Objective, batch: PyTree) -> CoupledBatches | None:
     """Returns the default test batches if the metrics couple examples like those in `batch`."""
     pure, key = objective.pure, jax.eval_shape(jax.random.key, 0)
     model = pure.params, pure.statistics, pure.frozen
@@ -41,7 +41,7 @@ def coupled(objective: Objective, batch: PyTree) -> Coupled | None:
         return None
     size = max(1, _intermediate_bytes(traced.jaxpr) // (4 * prime))
     fitting = max(SMALL_BYTES // size, LEAST_COUPLED_ROWS)
-    return Coupled(min(1 << fitting.bit_length() - 1, MAX_EVAL_BATCH), size)
+    return CoupledBatches(min(1 << fitting.bit_length() - 1, MAX_EVAL_BATCH), size)
 
 
 def default_rows(objective: Objective, microbatch: PyTree, shards: int, replicas: int) -> int:

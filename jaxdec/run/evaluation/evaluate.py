@@ -200,7 +200,7 @@ class Evaluation:
         for name, batches in self.test_sets.items():
             is_own = isinstance(batches, own_tests.OwnTests)
             evaluate = self._evaluate_own if is_own else self._evaluate
-            found |= named(name, evaluate(batches, mean, params, statistics, frozen))
+            found |= with_logged_names(name, evaluate(batches, mean, params, statistics, frozen))
         # The distance is measured from the unweighted mean.
         known = mean()[0] if weights is None and mean.cache_info().currsize else None
         return found | {"consensus_distance": self._consensus_distance(params, statistics, known)}
@@ -286,9 +286,9 @@ class Evaluation:
             placed = placement.put_batch(batch), placement.replicate(np.uint32(number))
             pair = self._own_scores()((params, statistics), models, frozen, *placed)
             own_tests.add(sums, jax.tree.map(placement.fetch, pair), counts)
-        return own_tests.summary(self._of_all_nodes(sums), self._scored)
+        return own_tests.summary(self._sum_over_all_nodes(sums), self._scored)
 
-    def _of_all_nodes(self, sums: own_tests.Sums) -> own_tests.Sums:
+    def _sum_over_all_nodes(self, sums: own_tests.Sums) -> own_tests.Sums:
         """Returns the sums of all nodes of the run, given those of the placement's nodes."""
         return sums
 
@@ -342,7 +342,7 @@ def with_node_means(
     return {f"{name}_nodes": x for name, x in of_nodes.items()} | means
 
 
-def named(test_set: str, metrics: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
+def with_logged_names(test_set: str, metrics: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
     """Returns the metrics of a test set under the names with which they are logged."""
     prefix = f"eval/{test_set}/" if test_set else "eval/"
     return {prefix + name: value for name, value in metrics.items()}
@@ -356,14 +356,17 @@ def mean_of_nodes(
     scales = {name: x for name, x in floats.items() if is_overwritten(name)}
     if weights is not None:
         of_state = weights if weights_state else weights > 0
-        params, scales = _scaled(weights / weights.mean(), params), _scaled(weights > 0, scales)
-        statistics = replaced(statistics, _scaled(of_state / of_state.mean(), floats))
+        params, scales = (
+            _scale_by_node(weights / weights.mean(), params),
+            _scale_by_node(weights > 0, scales),
+        )
+        statistics = replaced(statistics, _scale_by_node(of_state / of_state.mean(), floats))
     params, statistics = stacking.mean((params, statistics))
     return params, replaced(statistics, {name: x.max(0) for name, x in scales.items()})
 
 
 @jax.vmap
-def _scaled(factor: jax.Array, tree: PyTree) -> PyTree:
+def _scale_by_node(factor: jax.Array, tree: PyTree) -> PyTree:
     """Multiplies each node's arrays by its factor. With 0, even infinities and NaNs give 0."""
     return jax.tree.map(lambda x: jnp.where(factor > 0, x, 0), blocks.scale(factor, tree))
 

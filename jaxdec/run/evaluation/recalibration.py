@@ -17,12 +17,12 @@ _Named = dict[str, np.ndarray]
 _NEGLIGIBLE = 0.05  # The weight that the old statistics may keep without a warning.
 
 
-def pooled(batch: PyTree, microbatches: int) -> PyTree:
+def pool_batches(batch: PyTree, microbatches: int) -> PyTree:
     """Joins the batches of all nodes, which have the shape [nodes, rows, ...].
 
     Each of the `microbatches` gets evenly spaced rows, and so data of several nodes.
 
-    >>> pooled(np.arange(8).reshape(2, 4), microbatches=4).tolist()
+    >>> pool_batches(np.arange(8).reshape(2, 4), microbatches=4).tolist()
     [0, 4, 1, 5, 2, 6, 3, 7]
     """
 

@@ -17,7 +17,7 @@ from jaxdec.run.evaluation import evaluate
 from jaxdec.run.evaluation.eval_batches import row_count
 from jaxdec.run.evaluation.own_tests import OwnTests
 from jaxdec.run.tasks.objective import Objective
-from jaxdec.xla.per_node import Simulated
+from jaxdec.xla.per_node import SimulatedFunction
 from jaxdec.xla.small_programs import SmallProgram
 
 Scores = dict[str, np.ndarray]
@@ -84,7 +84,9 @@ class SmallEvaluation(evaluate.Evaluation):
                 scores = [jax.device_get(results()[0]) for results in started]
                 of_mean = [{metric: x[-1, ...] for metric, x in each.items()} for each in scores]
                 of_nodes = [{metric: x[:-1] for metric, x in each.items()} for each in scores]
-                found |= evaluate.named(name, self._averages(of_mean, of_nodes, rows[name]))
+                found |= evaluate.with_logged_names(
+                    name, self._averages(of_mean, of_nodes, rows[name])
+                )
             return found | {"consensus_distance": np.asarray(latest()[1])}
 
         return finish
@@ -102,7 +104,7 @@ class SmallEvaluation(evaluate.Evaluation):
         return next(itertools.chain(*self.test_sets.values()), None)
 
     def _is_vmapped(self, params: PyTree, statistics: PyTree, batch: PyTree) -> bool:
-        assert isinstance(self._node_scores, Simulated)
+        assert isinstance(self._node_scores, SimulatedFunction)
         frozen = self._at_step(self._frozen, np.int32(0))
         return self._node_scores.is_one_program(params, statistics, frozen, batch, np.uint32(0))
 

@@ -30,11 +30,11 @@ from jaxdec.run.optimizer import (
     phases,
     shared_state,
 )
-from jaxdec.run.optimizer.chosen_rounds import Call, Calls
-from jaxdec.run.optimizer.optimizer_layout import Layout
+from jaxdec.run.optimizer.chosen_rounds import GossipCall, GossipCalls
+from jaxdec.run.optimizer.optimizer_layout import OptimizerLayout
 from jaxdec.run.optimizer.phases import Pattern
-from jaxdec.run.optimizer.shared_state import Exchange
-from jaxdec.run.optimizer.traffic import Traffic
+from jaxdec.run.optimizer.shared_state import StateSharing
+from jaxdec.run.optimizer.traffic import UpdateTraffic
 from jaxdec.run.step import shared_key
 from jaxdec.run.tasks import assignments
 from jaxdec.run.tasks.assignments import ASSIGNED
@@ -46,7 +46,7 @@ from jaxdec.xla.jaxprs import ancestors, axes_within, free_inputs, is_collective
 Factory = Callable[[Gossip], optax.GradientTransformationExtraArgs]
 
 
-class Traced(NamedTuple):
+class TracedOptimizer(NamedTuple):
     """One node's optimizer as jaxprs."""
 
     init: core.Jaxpr
@@ -64,21 +64,23 @@ class Traced(NamedTuple):
         return not set(jaxpr.invars[1 : 1 + arrays]).isdisjoint(read)
 
 
-class Sending(Protocol):
+class MessageCounts(Protocol):
     """The members of `GivenRounds` that say how many of the traced messages a step sends."""
 
     @property
     def cycle(self) -> int: ...
 
-    def share(self, call: Call | None, program: int, steps: np.ndarray) -> np.ndarray | float: ...
+    def share(
+        self, call: GossipCall | None, program: int, steps: np.ndarray
+    ) -> np.ndarray | float: ...
 
 
 class _Traits(NamedTuple):
     """What an optimizer's update does in one step."""
 
     gossip: Gossip  # Kept alive, so that its `id` is not reused.
-    traffic: Traffic  # In hierarchical gossip, that between hosts.
-    calls: Calls
+    traffic: UpdateTraffic  # In hierarchical gossip, that between hosts.
+    calls: GossipCalls
     collectives: set[str]  # The names of their primitives.
     draws: bool  # Whether it draws random numbers.
     init_uses_axis: bool  # Whether `init` reads the node's index, or communicates.
@@ -117,14 +119,14 @@ class Algorithm:
 
     settings: Settings
     own: Factory | None = None
-    layout: Layout | None = None
+    layout: OptimizerLayout | None = None
     extra_args: tuple[str, ...] = ()
     sync: SyncSchedule | None = None
     own_outer: Factory | None = None
     assigned: frozenset[str] = frozenset()
     has_infinite: bool = False
     all_reduces: bool = False
-    exchange: Exchange | None = None
+    exchange: StateSharing | None = None
     state_dtypes: dict[str, Any] = dataclasses.field(default_factory=dict)
     takes_step: bool = False
     outer_takes_step: bool = False
@@ -204,7 +206,7 @@ class Algorithm:
             self.own(gossip, **more) if self.own else named.make(gossip, schedule)
         )
         if NODE in self.extra_args:
-            tx = optimizer_noise.independent(tx, only_optax=named.is_method)
+            tx = optimizer_noise.with_node_keys(tx, only_optax=named.is_method)
         return tx if self.layout is None else self.layout.wrap(tx)
 
     def local_steps(self, gossip: Gossip) -> LocalSteps:
@@ -307,8 +309,8 @@ class Algorithm:
         return self.traced(gossip, params, phase).update.jaxpr
 
     def traced(
-        self, gossip: Gossip, params: PyTree, phase: int, calls: Calls | None = None
-    ) -> Traced:
+        self, gossip: Gossip, params: PyTree, phase: int, calls: GossipCalls | None = None
+    ) -> TracedOptimizer:
         """Traces one node's optimizer, and records its calls of gossip in `calls`."""
         gossip = dataclasses.replace(gossip, specs=None)
         tx = self(gossip if calls is None else calls.through(gossip))
@@ -328,7 +330,7 @@ class Algorithm:
             init, state = jax.make_jaxpr(tx.init, axis_env=sizes, return_shape=True)(params)
             trace = jax.make_jaxpr(update, axis_env=sizes, return_shape=True)
             closed, (_, new_state) = trace(np.int32(0), params, params, state)
-        return Traced(init.jaxpr, closed, state, new_state)
+        return TracedOptimizer(init.jaxpr, closed, state, new_state)
 
     def traits(self, gossip: Gossip, params: PyTree, phase: int) -> _Traits:
         """Describes the traced update. Tracing is slow for many arrays, so it is done only once."""
@@ -350,7 +352,7 @@ class Algorithm:
         traits = {each: self.traits(gossip, params, each) for each in set(pattern.phases)}
         calls = {phase: each.calls for phase, each in traits.items()}
         periods = {
-            call.every for each in calls.values() for call in each.made if call.second is None
+            call.every for each in calls.values() for call in each.recorded if call.second is None
         }
         pattern = pattern._replace(
             periods=tuple(sorted(periods)) or (1,),
@@ -382,7 +384,7 @@ class Algorithm:
             all_reduces = averages_gradients(self, gossip, params)
         if all_reduces and objective.overwritten:
             maxima = objective.state_shapes(objective.overwritten)
-            exchange = Exchange(exchange.averaged if exchange else {}, maxima)
+            exchange = StateSharing(exchange.averaged if exchange else {}, maxima)
         added = {
             NODE: is_noisy and not (all_reduces or is_all_reducing_method(self, gossip, params)),
             ASSIGNED: objective.assigned,
@@ -407,7 +409,7 @@ class Algorithm:
         gossip: Gossip,
         params: PyTree,
         cycle: Sequence[int],
-        given: Sending | None = None,
+        given: MessageCounts | None = None,
     ) -> list[tuple[int, float]]:
         """Returns the phase and the bytes of each step, until they repeat.
 
@@ -430,8 +432,8 @@ class Algorithm:
 
     def bytes_by_call(
         self, gossip: Gossip, params: PyTree, phase: int, steps: np.ndarray
-    ) -> list[tuple[Call | None, np.ndarray]]:
-        """Returns the bytes in `steps`, which all have `phase`, as `Traffic.by_call` does."""
+    ) -> list[tuple[GossipCall | None, np.ndarray]]:
+        """Returns the bytes in `steps`, which all have `phase`, as `UpdateTraffic.by_call` does."""
         if self.sync is not None and self.sync.finished(phase) is None:
             return []
         named = self.settings.algorithm
@@ -447,13 +449,13 @@ def _cache_key(gossip: Gossip, params: PyTree, phase: int) -> Any:
 
 
 def _describe(algorithm: Algorithm, gossip: Gossip, params: PyTree, phase: int) -> _Traits:
-    calls = Calls(algorithm.settings)
+    calls = GossipCalls(algorithm.settings)
     traced = algorithm.traced(gossip, params, phase, calls=calls)
     update, before = traced.update.jaxpr, by_name(traced.state)
     after = picked(traced.new_state, before)
     return _Traits(
         gossip,
-        Traffic(traced.update, calls, gossip.axis_name, gossip.between.n),
+        UpdateTraffic(traced.update, calls, gossip.axis_name, gossip.between.n),
         calls,
         {each.primitive.name for each in walk(update.eqns) if is_collective(each)},
         optimizer_noise.draws(update) or optimizer_noise.draws(traced.init),

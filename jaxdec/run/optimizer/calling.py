@@ -24,7 +24,7 @@ from jaxdec.errors import ConfigError, warn
 from jaxdec.gossip import Gossip
 from jaxdec.run.optimizer import optimizer_noise
 from jaxdec.run.optimizer.algorithm import Algorithm, Factory
-from jaxdec.run.optimizer.optimizer_layout import Layout, layouts
+from jaxdec.run.optimizer.optimizer_layout import OptimizerLayout, layouts
 from jaxdec.run.optimizer.phases import LaterStepError, Pattern
 from jaxdec.run.tasks.objective import Objective
 from jaxdec.topology import isolated
@@ -74,14 +74,14 @@ def find(given: Algorithm, objective: Objective, gossip: Gossip, batch_shapes: i
 def _first_that_works(
     candidates: Sequence[Algorithm], usual: int, gossip: Gossip, params: PyTree, batch_shapes: int
 ) -> tuple[Algorithm, bool]:
-    """Returns `_checked` for the first candidate that can be traced.
+    """Returns `_inspect_algorithm` for the first candidate that can be traced.
 
     If there is none, the error describes the failure of `candidates[usual]`.
     """
     errors: list[Exception] = []
     for candidate in candidates:
         try:
-            return _checked(candidate, gossip, params, batch_shapes)
+            return _inspect_algorithm(candidate, gossip, params, batch_shapes)
         except ConfigError:
             raise
         except keywords.MISMATCHES as error:
@@ -124,7 +124,7 @@ def _with_settled_dtypes(algorithm: Algorithm, gossip: Gossip, params: PyTree) -
 
 def _structures(
     settings: Settings, own: Factory | None, own_outer: Factory | None, objective: Objective
-) -> Iterator[tuple[Layout | None, Factory | None]]:
+) -> Iterator[tuple[OptimizerLayout | None, Factory | None]]:
     """Yields the values of `Algorithm.layout` and `Algorithm.own_outer` to try.
 
     A registered method gets jaxdec's own pytree if it can use that, as in the states of saved runs,
@@ -140,7 +140,7 @@ def _structures(
         yield from ((layout, None) for layout in layouts(objective.pure))
 
 
-def _checked(
+def _inspect_algorithm(
     algorithm: Algorithm, gossip: Gossip, params: PyTree, batch_shapes: int
 ) -> tuple[Algorithm, bool]:
     """Returns `algorithm` with its pattern, and whether it draws random numbers.

@@ -19,7 +19,7 @@ from jaxdec.gossip import Gossip, given
 from jaxdec.topology import Topology
 from jaxdec.xla.watched_step import peek
 
-# Begins the name of the `jax.named_scope` of a `Call`, which ends with its index.
+# Begins the name of the `jax.named_scope` of a `GossipCall`, which ends with its index.
 _SCOPE = "gossip_call_"
 
 # For a program's phase and a value of `every`, it maps each round that the program asks for while
@@ -28,7 +28,7 @@ _SCOPE = "gossip_call_"
 Chosen = Mapping[tuple[int, int], Mapping[int, np.ndarray]]
 
 
-class Call(NamedTuple):
+class GossipCall(NamedTuple):
     """One round of gossip in a traced update."""
 
     second: Topology | None = None  # The graph, unless it is the run's own.
@@ -38,11 +38,11 @@ class Call(NamedTuple):
     by_links: bool = False  # Whether they go to single nodes, even in a global average.
 
 
-class Calls:
+class GossipCalls:
     """The calls of gossip in one traced update.
 
     Attributes:
-      made: Their rounds. A call with a traced phase has one for each branch.
+      recorded: Their rounds. A call with a traced phase has one for each branch.
       step: The traced step, which the caller sets between tracing `init` and `update`.
       phases: For each value of `every`, the static phases of the calls on the run's graph.
       is_coarse: Whether a plain call rounds its values to 2 or 4 bits.
@@ -50,7 +50,7 @@ class Calls:
 
     def __init__(self, settings: Settings):
         self.settings = settings
-        self.made: list[Call] = []
+        self.recorded: list[GossipCall] = []
         self.step: jax.Array | None = None
         self.phases: dict[int, list[Any]] = {}
         self.is_coarse = False
@@ -58,29 +58,29 @@ class Calls:
 
     def through(self, gossip: Gossip) -> Gossip:
         """Returns a copy of `gossip` that records its calls here."""
-        return gossip._copy_as(_Recording, calls=self, known=gossip.topology)
+        return gossip._copy_as(_RecordingGossip, calls=self, known=gossip.topology)
 
     def at(self, name_stack: str) -> int | None:
-        """Returns the index in `made` of the call that has an operation with this name stack."""
+        """Returns the index in `recorded` of the call with an operation of this name stack."""
         found = re.search(rf"{_SCOPE}(\d+)", name_stack)
         return None if found is None else int(found[1])
 
-    def add(self, phase: Any, every: int, second: Topology | None) -> Call:
+    def add(self, phase: Any, every: int, second: Topology | None) -> GossipCall:
         """Records a call that exchanges, and returns it without its `round`."""
         settings, is_static = self.settings, isinstance(phase, int | np.integer)
         self._in_init |= self.step is None
         has_rounds = len((second or settings.topology).distinct_phases) > 1
         self._has_traced_round |= has_rounds and not is_static and phase is not self.step
         if second is not None:
-            return Call(second, every)
+            return GossipCall(second, every)
         if not settings.graph_is_data:
             if settings.graphs is not None and is_static:
                 last = np.resize(peek(phase)[1], settings.steps).max() // every
                 self._outruns_graphs |= last >= settings.graphs.count
-            return Call(None, every)
+            return GossipCall(None, every)
         phases = self.phases.setdefault(every, [])
         if not is_static:
-            return Call(None, every)
+            return GossipCall(None, every)
         ours = settings.round_index(phase // every)
         for earlier in phases:
             theirs = settings.round_index(earlier // every)
@@ -88,7 +88,7 @@ class Calls:
                 # This read gives another program to the steps in which the two calls differ.
                 _ = ours == theirs
         phases.append(phase)
-        return Call(None, every, peek(ours)[0])
+        return GossipCall(None, every, peek(ours)[0])
 
     def warnings(self) -> Iterator[str]:
         """Yields a message for each way in which the run may not do what these calls ask for."""
@@ -115,10 +115,10 @@ class Calls:
 
 @jax.tree_util.register_static
 @dataclasses.dataclass(frozen=True)
-class _Recording(Gossip):
-    calls: Calls = dataclasses.field(kw_only=True)
+class _RecordingGossip(Gossip):
+    calls: GossipCalls = dataclasses.field(kw_only=True)
     known: Topology = dataclasses.field(kw_only=True)  # The run's graph, or one from `on`.
-    call: Call = dataclasses.field(default=Call(), kw_only=True)
+    call: GossipCall = dataclasses.field(default=GossipCall(), kw_only=True)
 
     def _on(self, topology: Topology) -> Gossip:
         settings = self.calls.settings
@@ -127,8 +127,10 @@ class _Recording(Gossip):
                 f"config.weight_nodes={settings.weight_nodes!r} cannot be combined with gossip.on "
                 f"{topology.name}; set it to 'equal', or use a doubly stochastic graph"
             )
-        topology = given.balanced(topology) if settings.has_masses else topology
-        return dataclasses.replace(self, topology=topology, known=topology, call=Call(topology))
+        topology = given.balance_by_mass(topology) if settings.has_masses else topology
+        return dataclasses.replace(
+            self, topology=topology, known=topology, call=GossipCall(topology)
+        )
 
     def _at(self, phase: int | jax.Array, every: int = 1) -> Gossip:
         second = self.call.second
@@ -144,14 +146,14 @@ class _Recording(Gossip):
         self, round_: Callable[..., PyTree], phase: int | jax.Array, *operands: PyTree
     ) -> PyTree:
         def labelled(phase: int, *operands: PyTree) -> PyTree:
-            self.calls.made.append(self.call._replace(round=phase))
-            with jax.named_scope(f"{_SCOPE}{len(self.calls.made) - 1}"):
+            self.calls.recorded.append(self.call._replace(round=phase))
+            with jax.named_scope(f"{_SCOPE}{len(self.calls.recorded) - 1}"):
                 return round_(phase, *operands)
 
         return super()._select_round(labelled, phase, *operands)
 
 
-def find(calls: Mapping[int, Calls], cycle: Sequence[int], settings: Settings) -> Chosen:
+def find(calls: Mapping[int, GossipCalls], cycle: Sequence[int], settings: Settings) -> Chosen:
     """Returns the rounds of the programs that do not just ask for their step's own.
 
     `calls` has those of each phase in `cycle`.

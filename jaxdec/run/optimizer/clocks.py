@@ -18,7 +18,7 @@ from jaxdec._typing import PyTree
 from jaxdec.errors import warn
 from jaxdec.gossip import Gossip
 from jaxdec.models.adapters.base import by_name, name_of
-from jaxdec.run.optimizer.algorithm import Algorithm, Traced
+from jaxdec.run.optimizer.algorithm import Algorithm, TracedOptimizer
 from jaxdec.workdir.state import TrainState, state_shapes
 from jaxdec.xla.jaxprs import ancestors, free_inputs, outputs_of
 
@@ -30,7 +30,7 @@ def unless_absent(
 ) -> TrainState:
     """Returns `new` on a present node. An absent one keeps `old`, except for its clocks.
 
-    `counters` are the clocks that `of_method` has found.
+    `counters` are the clocks that `method_counters` has found.
     """
     clocks = {*_by_their_names(new.opt_state), *counters}
     kept = jax.tree.map(functools.partial(jnp.where, is_present), new, old)
@@ -49,7 +49,7 @@ def _by_their_names(state: PyTree) -> Iterator[str]:
             yield found[0]
 
 
-def of_method(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> set[str]:
+def method_counters(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> set[str]:
     """Returns the counters from which a user's method computes the argument of `learning_rate`.
 
     If nodes can be absent, it warns of the method's other counters, which may drive a schedule of
@@ -83,7 +83,7 @@ def of_method(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> set[str]:
     return clocks
 
 
-def _counters_read(traced: Traced) -> Iterator[str]:
+def _counters_read(traced: TracedOptimizer) -> Iterator[str]:
     """Yields the scalars that `_learning_rate` depends on, and that depend only on themselves."""
     jaxpr = traced.update.jaxpr
     leaves = by_name(traced.state)

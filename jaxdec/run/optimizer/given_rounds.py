@@ -15,10 +15,10 @@ import optax
 
 from jaxdec.config.settings import Settings
 from jaxdec.gossip import Gossip
-from jaxdec.gossip.given import Given, Graph
+from jaxdec.gossip.given import DynamicGraphGossip, EdgeArrays
 from jaxdec.models.adapters.base import picked, replaced
 from jaxdec.run.optimizer import clocks
-from jaxdec.run.optimizer.chosen_rounds import Call
+from jaxdec.run.optimizer.chosen_rounds import GossipCall
 from jaxdec.run.optimizer.phases import LEAST_STEPS, Pattern
 from jaxdec.run.step import NodeStep
 from jaxdec.run.tasks.objective import WEIGHT
@@ -31,12 +31,12 @@ _PRESENCE = 2**31  # Sets this random stream apart from the data's, [seed, node,
 _LEAST_WEIGHT = 2**-8
 
 
-class Round(NamedTuple):
-    """The argument of a compiled step. See `Given`."""
+class RoundArgument(NamedTuple):
+    """The argument of a compiled step. See `DynamicGraphGossip`."""
 
-    graph: Graph | None
+    graph: EdgeArrays | None
     mass: Any
-    periodic: dict[int, Graph]
+    periodic: dict[int, EdgeArrays]
 
 
 class _Survey(NamedTuple):
@@ -45,11 +45,12 @@ class _Survey(NamedTuple):
     capacity: int  # The most edges of a round.
     degree: int  # The most edges that one node receives on.
     least: float  # The smallest weight.
-    # By `Call.every` and `Call.asked`, the messages between present nodes in each step of a cycle.
+    # By `GossipCall.every` and `GossipCall.asked`, the messages between present nodes in each step
+    # of a cycle.
     messages: dict[tuple[int, int | None], np.ndarray]
 
 
-class GivenRounds:
+class DynamicRounds:
     """The graphs and the nodes' masses of a run, which depend only on the seed and the step.
 
     Args:
@@ -73,7 +74,7 @@ class GivenRounds:
         self._settings, self._all_reduces = settings, all_reduces
         self._sizes = functools.cache(sizes)
         self._is_fedavg = settings.outer.name == "fedavg"
-        self._latest: dict[int, tuple[int, Graph]] = {}  # A round and its graph, by period.
+        self._latest: dict[int, tuple[int, EdgeArrays]] = {}  # A round and its graph, by period.
 
     @functools.cached_property
     def masses(self) -> np.ndarray:
@@ -91,7 +92,7 @@ class GivenRounds:
         order = np.random.default_rng([settings.seed, _PRESENCE, round_]).permutation(n)
         return order < max(1, round(settings.participation * n))
 
-    def at(self, step: int) -> Round:
+    def at(self, step: int) -> RoundArgument:
         """Returns the argument of a step, as arrays on the host."""
         settings, mass = self._settings, None
         periods = self._pattern.periods if settings.graph_is_data else ()
@@ -99,14 +100,14 @@ class GivenRounds:
         if settings.has_masses:
             sizes = self.masses
             mass = np.asarray(self.present(step) * sizes / np.mean(sizes), jnp.result_type(float))
-        return Round(graphs.pop(1, None), mass, graphs)
+        return RoundArgument(graphs.pop(1, None), mass, graphs)
 
-    def _graph(self, step: int, every: int) -> Graph:
+    def _graph(self, step: int, every: int) -> EdgeArrays:
         """Returns the graph of a step for gossip with a period, or any if it has no exchange."""
-        round_ = self._round(step, every)
+        round_ = self._matrix_index(step, every)
         if every not in self._latest or round_ not in (None, self._latest[every][0]):
             edges = self._edges(round_ or 0)
-            padded = Graph.padded(edges, self._settings.nodes, self._survey.capacity)
+            padded = EdgeArrays.padded(edges, self._settings.nodes, self._survey.capacity)
             self._latest[every] = round_ or 0, padded
         return self._latest[every][1]
 
@@ -123,7 +124,7 @@ class GivenRounds:
             return settings.steps
         return steps
 
-    def share(self, call: Call | None, program: int, steps: np.ndarray) -> np.ndarray | float:
+    def share(self, call: GossipCall | None, program: int, steps: np.ndarray) -> np.ndarray | float:
         """Returns the bytes of a call in `steps`, relative to those traced for their `program`.
 
         Only links between nodes that are present count, although a mesh uses the others too. A
@@ -134,7 +135,7 @@ class GivenRounds:
             return 1.0
         # A traced phase selects a branch with its own round, except on a topology function.
         knows_round = call is not None and call.asked is None and settings.graphs is None
-        call = call or Call(round=self._round(program) or 0)
+        call = call or GossipCall(round=self._matrix_index(program) or 0)
         topology = call.second or settings.topology
         is_data = settings.graph_is_data and call.second is None and not knows_round
         if is_data and not topology.is_mean(call.round):
@@ -157,7 +158,7 @@ class GivenRounds:
         present = self.present(step)
         return int(np.count_nonzero(present[edges.receiver] & present[edges.source]))
 
-    def _round(self, step: int, every: int = 1) -> int | None:
+    def _matrix_index(self, step: int, every: int = 1) -> int | None:
         """Returns the index of the mixing matrix of a step, or None if it does not gossip."""
         settings, round_ = self._settings, step
         if settings.sync is not None:
@@ -196,13 +197,17 @@ class GivenRounds:
         return _Survey(capacity, degree, max(float(least), _LEAST_WEIGHT), messages)
 
     def _rounds_by_call(self, step: int, every: int) -> dict[int | None, int | None]:
-        """Returns the round that each `Call.asked` stands for in a step. None is the step's own."""
+        """Returns the round that each `GossipCall.asked` stands for. None is the step's own."""
         pattern = self._pattern
         chosen = pattern.chosen.get((pattern.phases[step % len(pattern.phases)], every), {})
-        return {None: self._round(step, every)} | {k: int(x[step]) for k, x in chosen.items()}
+        return {None: self._matrix_index(step, every)} | {
+            k: int(x[step]) for k, x in chosen.items()
+        }
 
-    def _choose(self, program: int, step: jax.Array, own: Given, phase: Any, every: int) -> Given:
-        """Implements `Given.choose` for the compiled step with the static phase `program`."""
+    def _choose(
+        self, program: int, step: jax.Array, own: DynamicGraphGossip, phase: Any, every: int
+    ) -> DynamicGraphGossip:
+        """Implements `DynamicGraphGossip.choose` for the step with the static phase `program`."""
         settings = self._settings
         if isinstance(phase, int | np.integer):
             chosen = self._pattern.chosen.get((program, every))
@@ -224,11 +229,13 @@ class GivenRounds:
         count = settings.topology.period if settings.graphs is None else settings.graphs.count
         return self._looked_up(own, range(count), jax.lax.pmax(round_, own.axes) % count)
 
-    def _looked_up(self, own: Given, rounds: Sequence[int], index: jax.Array) -> Given:
+    def _looked_up(
+        self, own: DynamicGraphGossip, rounds: Sequence[int], index: jax.Array
+    ) -> DynamicGraphGossip:
         """Returns `own` with the graph of `rounds[index]`. The program holds all these graphs."""
         edges = list(map(self._edges, rounds))
         capacity = max(1, *(len(each.source) for each in edges))
-        graphs = [Graph.padded(each, self._settings.nodes, capacity) for each in edges]
+        graphs = [EdgeArrays.padded(each, self._settings.nodes, capacity) for each in edges]
         table = jax.tree.map(lambda *rows: np.stack(rows), *graphs)
         graph = jax.tree.map(lambda rows: jnp.asarray(rows)[index], table)
         degree = max(own.degree, int(np.diff(table.first).max()))
@@ -240,19 +247,21 @@ class GivenRounds:
         algorithm: Callable[[Gossip], optax.GradientTransformationExtraArgs],
         gossip: Gossip,
     ) -> NodeStep:
-        """Returns a node's step that takes a `Round` after its other positional arguments.
+        """Returns a node's step that takes a `RoundArgument` after its other positional arguments.
 
         `make` creates the ordinary step for an optimizer, and `algorithm` creates the optimizer
         for a version of the run's `gossip`.
         """
         settings, survey = self._settings, self._survey
 
-        def step(state: TrainState, batch: Any, frozen: Any, given: Round, *, phase: int) -> Any:
+        def step(
+            state: TrainState, batch: Any, frozen: Any, given: RoundArgument, *, phase: int
+        ) -> Any:
             round_ = state.step if settings.sync is None else settings.sync.round_at(state.step)
             fields: Any = {"degree": survey.degree, "least": survey.least, "known": gossip.topology}
             fields |= {"phase": round_, "rounds": settings.rounds, "equal_phases": True}
             fields |= {"choose": functools.partial(self._choose, phase, state.step)}
-            tx = algorithm(gossip._copy_as(Given, **fields, **given._asdict()))
+            tx = algorithm(gossip._copy_as(DynamicGraphGossip, **fields, **given._asdict()))
             if given.mass is None:
                 return make(tx)(state, batch, frozen, phase=phase)
             mass = given.mass[jax.lax.axis_index(gossip.axes)]
@@ -269,7 +278,9 @@ class GivenRounds:
             if settings.participation == 1:
                 return new, metrics
             kept = clocks.unless_absent(mass > 0, new, state, self._counters)
-            if self._is_fedavg and self._round(phase) is not None:  # All take the server's model.
+            if (
+                self._is_fedavg and self._matrix_index(phase) is not None
+            ):  # All take the server's model.
                 opt_state = kept.opt_state._replace(fragments=new.opt_state.fragments)
                 statistics = replaced(
                     kept.statistics, picked(new.statistics, settings.shared_state)

@@ -27,7 +27,7 @@ from jaxdec.xla.jaxprs import axis_names, walk
 PASS = "hierarchical_gossip"
 
 
-def chosen(
+def choose_settings(
     algorithm: Algorithm,
     objective: Objective,
     devices: Sequence[jax.Device] | None = None,
@@ -51,7 +51,7 @@ def chosen(
     if local == 1 or obstacle(algorithm, objective) is not None:
         return settings
     mesh = dataclasses.replace(settings.mesh, node=settings.nodes // local, local=local)
-    return dataclasses.replace(settings, mesh=mesh, topology=regrouped(topology, local))
+    return dataclasses.replace(settings, mesh=mesh, topology=regroup_by_host(topology, local))
 
 
 def obstacle(algorithm: Algorithm, objective: Objective) -> str | None:
@@ -74,11 +74,11 @@ def obstacle(algorithm: Algorithm, objective: Objective) -> str | None:
     return None
 
 
-def regrouped(topology: Topology, local: int) -> Topology:
+def regroup_by_host(topology: Topology, local: int) -> Topology:
     """Returns the same mixing matrices for hosts of `local` nodes, which divides `topology.local`.
 
     >>> from jaxdec.topology import alternating_exponential_ring
-    >>> regrouped(alternating_exponential_ring(16, local=4), local=2).outer.n
+    >>> regroup_by_host(alternating_exponential_ring(16, local=4), local=2).outer.n
     8
     """
     if local == topology.local:
@@ -130,7 +130,7 @@ def _only_gossips(algorithm: Algorithm, params: PyTree) -> bool:
             return False
         if not algorithm.has_method:
             return True
-    silent = _Silent(settings.topology, axis_name="host", explicit_phase=True)
+    silent = _SkippedGossip(settings.topology, axis_name="host", explicit_phase=True)
     try:
         traced = [algorithm.traced(silent, params, each) for each in set(algorithm.pattern.phases)]
     except NameError:  # The update names the axis "node" itself.
@@ -143,7 +143,7 @@ def _only_gossips(algorithm: Algorithm, params: PyTree) -> bool:
 
 @jax.tree_util.register_static
 @dataclasses.dataclass(frozen=True)
-class _Silent(Gossip):
+class _SkippedGossip(Gossip):
     """Has the axes of hierarchical gossip, and skips the rounds that such gossip can run.
 
     What then remains in an optimizer's update is all its other communication.

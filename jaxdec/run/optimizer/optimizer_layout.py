@@ -14,7 +14,7 @@ import optax
 
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import keywords
-from jaxdec.models.adapters.base import Arrays, by_name, name_of
+from jaxdec.models.adapters.base import ModelArrays, by_name, name_of
 from jaxdec.models.pure import Pure
 
 
@@ -26,7 +26,7 @@ class _Slot:
     name: str
 
 
-class Layout:
+class OptimizerLayout:
     """Converts parameters between jaxdec's internal pytree and the one a user's optimizer expects.
 
     Args:
@@ -105,8 +105,8 @@ class Layout:
         return flat
 
 
-def layouts(pure: Pure) -> Iterator[Layout]:
-    """Yields a `Layout` for each pytree structure in which an optimizer may expect the parameters.
+def layouts(pure: Pure) -> Iterator[OptimizerLayout]:
+    """Yields a layout for each pytree structure in which an optimizer may expect the parameters.
 
     `pure` is the model, split into arrays and pure functions. The most common structure comes
     first.
@@ -120,11 +120,11 @@ def layouts(pure: Pure) -> Iterator[Layout]:
     seen = []
     # A pytree class that converts its leaves to arrays cannot hold slots, and so no mask either.
     with contextlib.suppress(AssertionError, AttributeError, TypeError, ValueError):
-        for tree in pure.adapter.layouts(Arrays(stored, pure.statistics, pure.frozen)):
+        for tree in pure.adapter.layouts(ModelArrays(stored, pure.statistics, pure.frozen)):
             shown = jax.tree.map(lambda x: x if isinstance(x, _Slot) else None, tree)
             leaves, structure = jax.tree.flatten(shown)
             if sorted(leaves, key=lambda slot: slot.index) == slots and structure not in seen:
                 seen.append(structure)
-                yield Layout(stored, shown)
+                yield OptimizerLayout(stored, shown)
     if jax.tree.structure(stored) not in seen:
-        yield Layout(stored, stored)
+        yield OptimizerLayout(stored, stored)

@@ -23,7 +23,7 @@ from jaxdec.models.adapters.base import is_key
 from jaxdec.xla.jaxprs import walk
 
 
-def independent(
+def with_node_keys(
     tx: optax.GradientTransformationExtraArgs, *, only_optax: bool
 ) -> optax.GradientTransformationExtraArgs:
     """Returns a transform that runs `tx` with the random keys of the node given as `node=`.
@@ -34,7 +34,7 @@ def independent(
 
     def toggled(state: Any, mask: jax.Array, is_chosen: bool) -> Any:
         if isinstance(state, jax.Array):
-            return _toggled(state, mask) if is_chosen else state
+            return _xor_keys(state, mask) if is_chosen else state
         if jax.tree_util.all_leaves([state]):
             return state
         if only_optax and type(state) not in (dict, list, tuple):
@@ -55,7 +55,7 @@ def independent_on_axes(
     factory: Callable[[Gossip], optax.GradientTransformationExtraArgs], gossip: Gossip
 ) -> optax.GradientTransformationExtraArgs:
     """Returns `factory(gossip)` with the random keys of the node that the mapped axes select."""
-    tx = independent(factory(gossip), only_optax=False)
+    tx = with_node_keys(factory(gossip), only_optax=False)
 
     def update(*args: Any, **extra: Any) -> Any:
         return tx.update(*args, node=jax.lax.axis_index(gossip.axes), **extra)
@@ -63,7 +63,7 @@ def independent_on_axes(
     return optax.GradientTransformationExtraArgs(tx.init, update)
 
 
-def _toggled(x: jax.Array, mask: jax.Array) -> jax.Array:
+def _xor_keys(x: jax.Array, mask: jax.Array) -> jax.Array:
     """Returns `x` xor `mask` if `x` holds typed or raw PRNG keys, and otherwise `x`."""
     if is_key(x):
         return jax.random.wrap_key_data(jax.random.key_data(x) ^ mask, impl=jax.random.key_impl(x))

@@ -111,21 +111,21 @@ def _from_factory(factory: Factory, gossip: Gossip) -> optax.GradientTransformat
     with `should_skip_update_fn`. Gossip inside such a skipping wrapper raises `ValueError`, because
     one node could skip an update while its neighbours wait.
     """
-    made = factory(gossip)
-    accumulates = isinstance(getattr(made.update, "__self__", None), optax.MultiSteps)
+    transform = factory(gossip)
+    accumulates = isinstance(getattr(transform.update, "__self__", None), optax.MultiSteps)
 
     def is_wrapper(state: optax.OptState) -> bool:
         return isinstance(state, optax.MultiStepsState | optax.ApplyIfFiniteState)
 
     def update(updates: PyTree, state: Any, params: PyTree = None, **extra: Any) -> Any:
-        tx, inner = made, state
+        tx, inner = transform, state
         if accumulates and not jax.tree.leaves(state.skip_state):
             extra["phase"], inner = state.gradient_step, state.inner_opt_state
         if any(map(is_wrapper, jax.tree.leaves(inner, is_wrapper))):
             tx = factory(dataclasses.replace(gossip, explicit_phase=False))
         return keywords.tolerant(tx).update(updates, state, params, **extra)
 
-    return optax.GradientTransformationExtraArgs(made.init, update)
+    return optax.GradientTransformationExtraArgs(transform.init, update)
 
 
 def _gossips(tx: optax.GradientTransformation) -> bool:

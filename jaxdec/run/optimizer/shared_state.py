@@ -19,7 +19,7 @@ from jaxdec.gossip import Gossip, wire
 Named = dict[str, jax.Array]
 
 
-class Exchange(NamedTuple):
+class StateSharing(NamedTuple):
     """What the nodes do with their state after a step.
 
     Attributes:

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend import core
 
-from jaxdec.run.optimizer.chosen_rounds import Call, Calls
+from jaxdec.run.optimizer.chosen_rounds import GossipCall, GossipCalls
 from jaxdec.xla.jaxpr_edit import as_function
 from jaxdec.xla.jaxprs import (
     GATHERS,
@@ -29,7 +29,7 @@ _Source = tuple[int | None, bool]
 _Counted = list[tuple[_Source, float, Any]]
 
 
-class Traffic:
+class UpdateTraffic:
     """The communication of an update.
 
     A collective counts as often as its loop runs, and in the steps that take its branch. If that
@@ -45,7 +45,7 @@ class Traffic:
       branches: Whether some communication is inside a `lax.cond` or `lax.switch`.
     """
 
-    def __init__(self, update: core.ClosedJaxpr, calls: Calls, axis: str, n: int):
+    def __init__(self, update: core.ClosedJaxpr, calls: GossipCalls, axis: str, n: int):
         self._update = update
         self._calls = calls
         self._axis = axis
@@ -53,7 +53,7 @@ class Traffic:
         self._estimates: set[str] = set()
         self.branches = any(map(_is_branch, walk(update.jaxpr.eqns)))
 
-    def by_call(self, steps: np.ndarray) -> list[tuple[Call | None, np.ndarray]]:
+    def by_call(self, steps: np.ndarray) -> list[tuple[GossipCall | None, np.ndarray]]:
         """Returns the bytes that a node sends in `steps`, averaged over nodes.
 
         They are listed by the call of gossip that sends them, which is None for other messages.
@@ -70,7 +70,7 @@ class Traffic:
         for (source, size), times in zip(sizes, counts, strict=True):
             sent[source] += size * np.asarray(times, float)
         return [
-            (None if index is None else self._calls.made[index]._replace(by_links=by_links), x)
+            (None if index is None else self._calls.recorded[index]._replace(by_links=by_links), x)
             for (index, by_links), x in sent.items()
         ]
 

@@ -24,7 +24,7 @@ ASSIGNED = "assigned_changes"
 Changes = Mapping[str, jax.Array]
 
 
-class Assigning(NamedTuple):
+class StateWithAssignments(NamedTuple):
     """A model's state during a step whose loss assigns to trained parameters."""
 
     statistics: PyTree
@@ -36,12 +36,12 @@ def no_changes(params: PyTree, names: Collection[str]) -> Changes:
     return jax.tree.map(jnp.zeros_like, picked(params, names))
 
 
-def changed(params: PyTree, changes: Changes) -> PyTree:
+def apply_changes(params: PyTree, changes: Changes) -> PyTree:
     """Adds `changes` to the parameters that they name."""
     return replaced(params, {k: x + changes[k] for k, x in picked(params, changes).items()})
 
 
-def accumulated(change: jax.Array, old: jax.Array, new: jax.Array) -> jax.Array:
+def accumulate_change(change: jax.Array, old: jax.Array, new: jax.Array) -> jax.Array:
     """Adds `new − old` to `change`. An infinite entry that stays the same adds nothing."""
     old, new = (jnp.asarray(x, change.dtype) for x in (old, new))
     return change + jnp.where(new == old, 0, new - old)
@@ -57,8 +57,8 @@ def applied_before(
 
     def update(updates: PyTree, state: Any, params: PyTree, **extra: Any) -> Any:
         changes = jax.lax.pmean(extra.pop(ASSIGNED), axes) if axes else extra.pop(ASSIGNED)
-        updates, state = tx.update(updates, state, changed(params, changes), **extra)
-        return changed(updates, changes), state
+        updates, state = tx.update(updates, state, apply_changes(params, changes), **extra)
+        return apply_changes(updates, changes), state
 
     return optax.GradientTransformationExtraArgs(tx.init, update)
 

@@ -16,7 +16,9 @@ from jaxdec.run.tasks.objective import Objective
 
 
 @contextlib.contextmanager
-def explained(name: str, source: Any, trace: Callable[[Batch], object]) -> Iterator[None]:
+def explain_batched_items(
+    name: str, source: Any, trace: Callable[[Batch], object]
+) -> Iterator[None]:
     """Replaces an error in the block if `trace` accepts an item of `source` as a whole batch."""
     try:
         yield
@@ -57,5 +59,5 @@ def check_test(name: str, source: Any, found: Objective, train_batch: Batch) -> 
     if isinstance(source, Indexed):
         batch = abstract_batch(source.take(np.zeros(1, int)), rows=2)
         if jax.tree.map(np.ndim, batch) != jax.tree.map(np.ndim, train_batch):
-            with explained(name, source, trace):
+            with explain_batched_items(name, source, trace):
                 trace(batch)

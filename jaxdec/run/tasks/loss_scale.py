@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdec._typing import PyTree
-from jaxdec.run.tasks.assignments import Assigning
+from jaxdec.run.tasks.assignments import StateWithAssignments
 from jaxdec.workdir.scale_state import HIGHEST, LOWEST, LossScale, Scaled, removed
 from jaxdec.xla import hlo
 
@@ -26,7 +26,7 @@ def bind(bind_model: Callable[..., Any], params: PyTree, statistics: PyTree, fro
     return bind_model(params, removed(statistics), frozen)
 
 
-class Differentiated(NamedTuple):
+class GradientResult(NamedTuple):
     """The results of a microbatch's forward and backward pass."""
 
     loss: jax.Array
@@ -36,13 +36,13 @@ class Differentiated(NamedTuple):
 
 
 def gradient(
-    differentiate: Callable[[jax.Array | None], Differentiated],
+    differentiate: Callable[[jax.Array | None], GradientResult],
     statistics: PyTree,
     *,
     repeats: bool,
     in_lockstep: bool,
     spans_nodes: bool,
-) -> Differentiated:
+) -> GradientResult:
     """Differentiates a microbatch, with a scaled backward pass if `statistics` has a scale.
 
     If the loss is not finite or the scale is at its lowest, an overflow stays in the gradient, so
@@ -59,7 +59,7 @@ def gradient(
     Returns:
       The results, with the gradient without the scale, and the next scale in the statistics.
     """
-    scaled = statistics.statistics if isinstance(statistics, Assigning) else statistics
+    scaled = statistics.statistics if isinstance(statistics, StateWithAssignments) else statistics
     if not isinstance(scaled, Scaled):
         return differentiate(None)
     scale = scaled.scale
@@ -67,7 +67,7 @@ def gradient(
         exponent, since_change = jax.lax.pmin((scale.exponent, scale.since_change), "node")
         scale = LossScale(exponent, since_change, scale.overflows)
 
-    def attempt(exponent: jax.Array) -> tuple[Differentiated, jax.Array]:
+    def attempt(exponent: jax.Array) -> tuple[GradientResult, jax.Array]:
         factor = scale._replace(exponent=exponent).value
         found = differentiate(factor)
         grads = jax.tree.map(lambda g: g.astype(jnp.promote_types(g.dtype, "float32")), found.grads)
@@ -79,17 +79,17 @@ def gradient(
         return found._replace(grads=grads), overflows
 
     if repeats:
-        found, exponent = _repeated(attempt, scale.exponent, in_lockstep)
+        found, exponent = _retry_until_finite(attempt, scale.exponent, in_lockstep)
     else:
-        found, exponent = _zeroed(attempt, scale.exponent)
-    return found._replace(statistics=_with_scale(found.statistics, _updated(scale, exponent)))
+        found, exponent = _zero_on_overflow(attempt, scale.exponent)
+    return found._replace(statistics=_with_scale(found.statistics, _next_scale(scale, exponent)))
 
 
 # Given the exponent of the scale, it returns the results and whether the gradient has overflowed.
-_Attempt = Callable[[jax.Array], tuple[Differentiated, jax.Array]]
+_Attempt = Callable[[jax.Array], tuple[GradientResult, jax.Array]]
 
 
-def _zeroed(attempt: _Attempt, exponent: jax.Array) -> tuple[Differentiated, jax.Array]:
+def _zero_on_overflow(attempt: _Attempt, exponent: jax.Array) -> tuple[GradientResult, jax.Array]:
     """Returns the results, with zeros for a gradient that overflows, and the next exponent."""
     found, overflows = attempt(exponent)
     lowers = overflows & (exponent > LOWEST)
@@ -97,9 +97,9 @@ def _zeroed(attempt: _Attempt, exponent: jax.Array) -> tuple[Differentiated, jax
     return found._replace(grads=grads), exponent - jnp.int32(lowers)
 
 
-def _repeated(
+def _retry_until_finite(
     attempt: _Attempt, first: jax.Array, in_lockstep: bool
-) -> tuple[Differentiated, jax.Array]:
+) -> tuple[GradientResult, jax.Array]:
     """Lowers the exponent until the gradient is finite, and returns the results and exponent."""
     attempt = jax.jit(attempt, inline=True)  # It is then traced only once.
     mesh = jax.sharding.get_abstract_mesh()
@@ -151,7 +151,7 @@ def _on_any_device(flag: jax.Array) -> jax.Array:
     return jnp.where(flag, votes, 0).max() > 0
 
 
-def _updated(scale: LossScale, exponent: jax.Array) -> LossScale:
+def _next_scale(scale: LossScale, exponent: jax.Array) -> LossScale:
     """Returns the scale after a microbatch whose overflows have lowered it to `exponent`."""
     overflows = exponent < scale.exponent
     grows = ~overflows & (scale.since_change + 1 >= GROWTH_INTERVAL)
@@ -162,8 +162,8 @@ def _updated(scale: LossScale, exponent: jax.Array) -> LossScale:
     )
 
 
-def _with_scale(statistics: Assigning | Scaled, scale: LossScale) -> PyTree:
-    if isinstance(statistics, Assigning):
+def _with_scale(statistics: StateWithAssignments | Scaled, scale: LossScale) -> PyTree:
+    if isinstance(statistics, StateWithAssignments):
         return statistics._replace(statistics=_with_scale(statistics.statistics, scale))
     return Scaled(statistics.statistics, scale)
 

@@ -18,7 +18,7 @@ from jaxdec.models import node_mesh
 from jaxdec.models.adapters.base import by_name, picked, replaced
 from jaxdec.models.pure import Pure
 from jaxdec.run.tasks import assignments
-from jaxdec.run.tasks.assignments import Assigning
+from jaxdec.run.tasks.assignments import StateWithAssignments
 from jaxdec.workdir import scale_state
 from jaxdec.xla import late_gather, meshless
 
@@ -137,10 +137,12 @@ class Objective:
         """Returns the loss, the metrics and the updated `statistics` for one node's batch.
 
         `statistics` is the model's mutable state, such as BatchNorm's running averages. Wrap it in
-        `Assigning` to also get the changes that the loss makes to parameters.
+        `StateWithAssignments` to also get the changes that the loss makes to parameters.
         """
         frozen, *step = frozen if isinstance(frozen, _AtStep) else (frozen,)
-        statistics, changes = statistics if isinstance(statistics, Assigning) else (statistics, {})
+        statistics, changes = (
+            statistics if isinstance(statistics, StateWithAssignments) else (statistics, {})
+        )
         adapter = self.pure.adapter
 
         def of_model(model: Any) -> tuple[jax.Array, Metrics, assignments.Changes]:
@@ -149,11 +151,13 @@ class Objective:
             old = adapter.assignable(model)
             value, metrics = self.loss(model, batch, key, train, *step)
             new = adapter.assignable(model)
-            total = {k: assignments.accumulated(x, old[k], new[k]) for k, x in changes.items()}
+            total = {
+                k: assignments.accumulate_change(x, old[k], new[k]) for k, x in changes.items()
+            }
             return value, metrics, total
 
         def compute() -> tuple[jax.Array, Metrics, PyTree]:
-            current = assignments.changed(params, changes) if changes else params
+            current = assignments.apply_changes(params, changes) if changes else params
             (value, metrics, total), after = self.pure.call(
                 of_model, current, scale_state.removed(statistics), frozen, key, train
             )
@@ -161,7 +165,7 @@ class Objective:
             if train and adapter is not None:
                 after = adapter.with_returned_state(returned, after)
             after = scale_state.carried_over(statistics, after)
-            return value, metrics, Assigning(after, total) if changes else after
+            return value, metrics, StateWithAssignments(after, total) if changes else after
 
         return with_node_axis(compute) if self.spans_nodes else compute()
 
@@ -290,12 +294,12 @@ def as_objective(loss: Callable[..., Any]) -> Callable[..., tuple[jax.Array, Met
                 f"loss={name} returned {jnp.result_type(value)}, which has no gradient; return a "
                 "float"
             )
-        scalars = {what: _floating(x) for what, x in every.items()}
+        scalars = {what: _as_float(x) for what, x in every.items()}
         return value, scalars | ({RETURNED_STATE: state[0]} if state else {})
 
     return called
 
 
-def _floating(x: Any) -> jax.Array:
+def _as_float(x: Any) -> jax.Array:
     """Converts a value to a floating-point array of at least 32 bits."""
     return jnp.asarray(x, jnp.promote_types(jnp.result_type(x), jnp.float32))

@@ -38,7 +38,7 @@ from jaxdec.xla import flops, internals, jaxprs
 _LATENT_SAMPLERS = "_normal", "_truncated_normal", "_multivariate_normal", "_gumbel"
 
 
-def objective(
+def make_objective(
     model: Any,
     loss: Callable[..., Any],
     batch: PyTree,
@@ -71,13 +71,13 @@ def objective(
       >>> def loss(model, batch):
       ...     return jnp.mean((model["slope"] * batch["x"] - batch["y"]) ** 2)
       >>> batch = {"x": jnp.ones(3), "y": 2 * jnp.ones(3)}
-      >>> found = objective(line, loss, batch)
+      >>> found = make_objective(line, loss, batch)
       >>> value, metrics, _ = found(found.pure.params, {}, {}, batch, None, train=True)
       >>> float(value)
       4.0
     """
     trace = functools.partial(
-        _traced,
+        _split_model,
         model,
         as_objective(loss),
         batch,
@@ -142,7 +142,7 @@ def _draws_masks(equation: JaxprEqn) -> bool:
     return equation.primitive.name == "random_bits" or any(map(_draws_masks, inner))
 
 
-def _traced(
+def _split_model(
     model: Any,
     loss: Callable[..., Any],
     batch: PyTree,
@@ -156,7 +156,7 @@ def _traced(
     """Builds an `Objective` by splitting the model into its arrays and pure functions.
 
     The loss is traced on `batch` to find the shapes of its metrics. `spans_nodes` says whether the
-    model or the loss uses collectives over the axis "node". See `objective` for the other
+    model or the loss uses collectives over the axis "node". See `make_objective` for the other
     arguments.
     """
 
@@ -167,11 +167,11 @@ def _traced(
         return use_on(model, jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), batch))
 
     def create() -> Any:
-        made = builders.call(model, seed) if builders.is_builder(model) else model
-        if not _is_unbound(made):
-            return made
+        objective = builders.call(model, seed) if builders.is_builder(model) else model
+        if not _is_unbound(objective):
+            return objective
         key, mapped = jax.random.key(seed), with_node_axis if spans_nodes else operator.call
-        return made, flax_linen.initialize(made, use_on, key, batch, first_batch, mapped)
+        return objective, flax_linen.initialize(objective, use_on, key, batch, first_batch, mapped)
 
     def unplaced(x: Any) -> Any:
         """Copies `x` to host memory if it is sharded on a mesh.
@@ -194,7 +194,7 @@ def _traced(
         if not lazy and any(isinstance(x, StoredWeight) for x in jax.tree.leaves(arrays)):
             arrays = read_stored(arrays)
         pure = pure._replace(params=arrays[0], statistics=arrays[1], frozen=arrays[2])
-        return _inspected(Objective(pure, loss, {}, spans_nodes, assigned_state=names), batch)
+        return _inspect_loss(Objective(pure, loss, {}, spans_nodes, assigned_state=names), batch)
 
     found = with_state(frozenset())
     if untrained := _assigned_without_gradient(found, batch):
@@ -213,7 +213,7 @@ def _traced(
     )
 
 
-def _inspected(found: Objective, batch: PyTree) -> Objective:
+def _inspect_loss(found: Objective, batch: PyTree) -> Objective:
     """Traces the loss to fill in its metrics, and what it does with its state and parameters."""
     pure, adapter = found.pure, found.pure.adapter
     assert adapter is not None

@@ -21,7 +21,7 @@ _EXAMPLE = ("--config=quickstart", "--config.elastic=True", "--workdir=/runs/qui
 _WANDB = ("WANDB_MODE", "WANDB_BASE_URL", "WANDB_ENTITY")
 
 
-class Shape(NamedTuple):
+class JobShape(NamedTuple):
     """The hardware and the processes that a config needs."""
 
     hosts: int
@@ -43,7 +43,7 @@ def render(kind: str, processes: int | None, gpus: int | None, program: Sequence
     return _filled(FILES[kind], program, hosts=hosts, gpus=gpus, size="")
 
 
-def render_shaped(kind: str, shape: Shape, program: Sequence[str]) -> str:
+def render_shaped(kind: str, shape: JobShape, program: Sequence[str]) -> str:
     """Returns a job file that asks for `shape`, and starts the processes as its engine needs.
 
     Raises:

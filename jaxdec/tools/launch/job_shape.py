@@ -11,7 +11,7 @@ from jaxdec.config.settings import resolve_mesh
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError, warn
 from jaxdec.tools import command
-from jaxdec.tools.launch.job_files import Shape
+from jaxdec.tools.launch.job_files import JobShape
 
 _MOST_GPUS = 8  # Few hosts have more,
 _USUAL_GPUS = 4  # and few in a cluster have fewer.
@@ -26,7 +26,7 @@ def parse(flags: Sequence[str]) -> ConfigDict:
     return command.CONFIG.value
 
 
-def of(config: ConfigDict, hosts: int | None = None, gpus: int | None = None) -> Shape:
+def of(config: ConfigDict, hosts: int | None = None, gpus: int | None = None) -> JobShape:
     """Returns the shape of a job that gives each node its devices. No device is needed for this.
 
     Args:
@@ -44,7 +44,7 @@ def of(config: ConfigDict, hosts: int | None = None, gpus: int | None = None) ->
     engine = engine_table.row(config.engine)
     each = resolve_mesh(config).devices_per_node
     if engine.uses_hub:  # Peers do not divide the GPUs of a host, and any number may take part.
-        return Shape(hosts or config.nodes, gpus or each, 1, config.engine)
+        return JobShape(hosts or config.nodes, gpus or each, 1, config.engine)
     factories.make_topology(config)  # Checks that topology.local divides the nodes.
     nodes = config.nodes
     if engine.is_one_program and config.lift == "simulate":
@@ -66,7 +66,7 @@ def of(config: ConfigDict, hosts: int | None = None, gpus: int | None = None) ->
         )
     if spans:
         warn(spans)
-    return Shape(hosts, gpus, gpus // each if engine.uses_mpi else 1, config.engine)
+    return JobShape(hosts, gpus, gpus // each if engine.uses_mpi else 1, config.engine)
 
 
 def _gpus_per_host(config: ConfigDict, nodes: int, each: int) -> int:

@@ -50,7 +50,7 @@ def read_hosts(path: pathlib.Path) -> dict[str, str]:
     return lines
 
 
-class Reply(NamedTuple):
+class ProbeResult(NamedTuple):
     """The result of a probe.
 
     Attributes:
@@ -64,7 +64,7 @@ class Reply(NamedTuple):
     is_malformed: bool = False
 
 
-def probe(lines: str) -> Reply:
+def probe(lines: str) -> ProbeResult:
     """Tries to start Python on the host that these lines of a hostfile describe."""
     with tempfile.TemporaryDirectory() as folder:
         hostfile, log = pathlib.Path(folder, "hosts"), pathlib.Path(folder, "log")
@@ -84,14 +84,16 @@ def probe(lines: str) -> Reply:
             job.wait(PROBE_SECONDS)
         except subprocess.TimeoutExpired:
             _kill(job)
-            return Reply(problem=f"no reply within {PROBE_SECONDS:g} s")
+            return ProbeResult(problem=f"no reply within {PROBE_SECONDS:g} s")
         text = re.sub(r"(?m)^(-{9,}|.*Warning: .*)$", "", log.read_text(errors="replace"))
     # With a lost daemon or a malformed line, mpirun may report success.
     if str(hostfile) in text:
-        return Reply(problem=f"Open MPI rejects the line {lines.strip()!r}", is_malformed=True)
+        return ProbeResult(
+            problem=f"Open MPI rejects the line {lines.strip()!r}", is_malformed=True
+        )
     if found := re.search(r"Python on ([^.\s]+)", text):
-        return Reply(hostname=found[1])
-    return Reply(problem=" ".join(text.strip().split("\n\n")[0].split())[:200])
+        return ProbeResult(hostname=found[1])
+    return ProbeResult(problem=" ".join(text.strip().split("\n\n")[0].split())[:200])
 
 
 def _kill(mpirun: subprocess.Popen[bytes]) -> None:
@@ -117,7 +119,7 @@ class Hosts:
 
     def __init__(self, path: pathlib.Path):
         self.path, self.lines = path, read_hosts(path)
-        self.replies: dict[str, Reply] = {}
+        self.replies: dict[str, ProbeResult] = {}
         self.by_hostname: dict[str, str] = {}
         self.misses: dict[str, int] = {}
         self._failures: collections.Counter[str] = collections.Counter()
@@ -170,7 +172,7 @@ class Hosts:
         return time.monotonic() < self._left_out_until.get(host, -math.inf)
 
 
-class Job:
+class RestartingJob:
     """Starts attempts until the run has finished, is stopped, or cannot succeed.
 
     Args:
@@ -355,7 +357,9 @@ def main() -> int:
             f"error: MIN_HOSTS={least} must be from 1 to {count}, the job's number of hosts"
         )
         return INVALID
-    job = Job(hosts, int(least), int(most) if most else None, int(per_host), [job_file, *arguments])
+    job = RestartingJob(
+        hosts, int(least), int(most) if most else None, int(per_host), [job_file, *arguments]
+    )
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1):
         if signal.getsignal(number) != signal.SIG_IGN:  # As under nohup.
             signal.signal(number, job.interrupt)

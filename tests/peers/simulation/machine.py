@@ -15,14 +15,14 @@ import numpy as np
 
 from jaxdec.errors import ConfigError, HostsError
 from jaxdec.peers import events, pacing, sidecar, survey
-from jaxdec.peers.dense import Codec
+from jaxdec.peers.dense import DenseCodec
 from jaxdec.peers.learner import PARTS, Encoded
 from jaxdec.peers.member import Member
 from jaxdec.peers.messenger import LeavingError
 from jaxdec.peers.options import Options
 from jaxdec.peers.peer import EXIT_SECONDS, Peer
 from jaxdec.peers.records import Speed
-from jaxdec.peers.rounds import Rounds
+from jaxdec.peers.rounds import PeerLoop
 from jaxdec.peers.tasks import now
 from tests.peers.simulation.audit import Audit
 from tests.peers.simulation.clock import Thread
@@ -53,7 +53,7 @@ class SimulatedPeer(Peer):
 
     async def _serve(self):
         # The length of a real certificate is random, and would change how long a lease travels.
-        with mock.patch("jaxdec.peers.certificates.Identity", return_value=IDENTITY):
+        with mock.patch("jaxdec.peers.certificates.KeyAndCertificate", return_value=IDENTITY):
             member = Member(self.options, self._machine.link, self._folder, self._emit, self.random)
         try:
             await sidecar.serve(member, self._queue.get, self._emit, None)
@@ -105,7 +105,7 @@ class Model:
         self.ballast = np.arange(
             machine.world.ballast * self.width * self.plan.fragments, dtype=float
         )
-        self.codec, self.anchor_ages = Codec(machine.world.wire), np.zeros(self.plan.fragments)
+        self.codec, self.anchor_ages = DenseCodec(machine.world.wire), np.zeros(self.plan.fragments)
 
     @property
     def age(self):
@@ -344,7 +344,7 @@ class Machine:
         size = plan.fragments * self.model.update_bytes(0)
         if speeds := survey.speeds(self.peer, own, size, self.note):
             shares = [1 / (count + 1) for count in range(plan.fragments)]
-            work = pacing.Work(self.world.kind, plan.nodes, plan.steps, size, shares)
+            work = pacing.Workload(self.world.kind, plan.nodes, plan.steps, size, shares)
             self.speeds, proposed = speeds, {"seen": True}
             self.pace = pacing.choose(work, pacing.typical(speeds), fragments=plan.fragments)
         elif plan.tuning:
@@ -359,7 +359,7 @@ class Machine:
         if self.has_workdir:
             known = {"run_id": self.peer.run_id, "former_node": self.peer.node}
             self.options = dataclasses.replace(self.options, **known)
-        self.rounds = Rounds(
+        self.rounds = PeerLoop(
             self.peer, self.world.plan, self.model, self, step, self.is_restored, self.examples
         )
         self.audit = Audit(self.peer.id)

@@ -5,7 +5,7 @@ import functools
 import re
 
 from jaxdec.peers import disk, records
-from jaxdec.peers.session import Contents, HubFullError, Message
+from jaxdec.peers.session import HubFullError, Message, StreamContents
 from jaxdec.peers.tasks import first_of, now, spawn
 
 
@@ -182,9 +182,9 @@ class MemorySession:
     async def inspect(self, stream, pattern=None):
         def inspect():
             if (stored := self._hub.find(stream)) is None:
-                return Contents()
+                return StreamContents()
             subjects = sorted(filter(_matcher(pattern), stored.messages)) if pattern else []
-            return Contents(subjects, stored.revision, stored.size)
+            return StreamContents(subjects, stored.revision, stored.size)
 
         return await self._call(inspect)
 

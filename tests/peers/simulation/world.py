@@ -68,7 +68,7 @@ class World(contextlib.AbstractAsyncContextManager):
 
     def _note_tally(self, subject, content):
         if subject.endswith(".record"):
-            record = records.parse(records.Record, content)
+            record = records.parse(records.RunState, content)
             if record.timing:
                 self.longest_cycle = max(self.longest_cycle, record.timing.local_steps)
             if record.result:
@@ -95,7 +95,7 @@ class World(contextlib.AbstractAsyncContextManager):
     def record(self):
         stored = self.hub.streams.get(documents.RUNS.name)
         found = stored and stored.messages.get("$KV.jaxdec_runs.default.record")
-        return records.parse(records.Record, found.content) if found else None
+        return records.parse(records.RunState, found.content) if found else None
 
     def newest_checkpoint(self):
         return max((x.step for x in self.record.checkpoints), default=0) if self.record else 0
