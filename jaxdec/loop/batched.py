@@ -110,7 +110,7 @@ def _have_same_frozen(runs: Sequence[Run]) -> bool:
 
 def _can_share_step(program: Program) -> bool:
     """The shared step takes neither graphs and masses as data, nor a seed of more than 32 bits."""
-    return not program.given_rounds and program.settings.seed < 2**32
+    return not program.dynamic_rounds and program.settings.seed < 2**32
 
 
 def _rate_and_seed(settings: Settings, rate: float) -> tuple[float, np.uint32]:
@@ -203,7 +203,7 @@ class SharedPrograms:
     def traffic(self, run: Run) -> Traffic:
         """Returns the traffic of `run`, if possible from a run that has counted it already."""
         # The seed decides which nodes are absent, and when a method gossips by chance.
-        is_own = run.program.given_rounds or run.program.algorithm.pattern.branches
+        is_own = run.program.dynamic_rounds or run.program.algorithm.pattern.branches
         return (run if is_own else self._run).traffic
 
     @functools.cached_property

@@ -71,14 +71,14 @@ def choose(
             is_light = sum(map(work_of, equations)) < MAX_TAPE_FLOPS
             tapes = (is_long and is_light) or not has_convolution(equations)
         return choose_for_workers(tapes)
-    rounds: Any = "data" if program.given_rounds else "static"
+    rounds: Any = "data" if program.dynamic_rounds else "static"
     if not isinstance(step, SimulatedFunction):
         return Execution("shard_map", "single", rounds)
     batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), program.step_batch())
     arguments, phase = (state, batch, *others), program.phases[0]
     if not step.is_one_program(*arguments, phase=phase):
         return Execution("node_by_node", "single", rounds)
-    is_plain = not (program.given_rounds or program.shares or jax.process_count() > 1)
+    is_plain = not (program.dynamic_rounds or program.shares or jax.process_count() > 1)
     loops = may_loop and is_plain and program.is_small and tree_bytes(batch) <= MAX_BATCH_BYTES
     # On a CPU, the convolutions of vmapped nodes take twice as long inside a loop.
     if not loops or (is_cpu and has_convolution(step.trace(*arguments, phase=phase).jaxpr.eqns)):

@@ -24,7 +24,7 @@ from jaxdec.run import packed_state
 from jaxdec.run.initialization import frozen_initializer, params_initializer
 from jaxdec.run.optimizer import clocks
 from jaxdec.run.optimizer.algorithm import Algorithm, averages_gradients
-from jaxdec.run.optimizer.given_rounds import DynamicRounds
+from jaxdec.run.optimizer.dynamic_rounds import DynamicRounds
 from jaxdec.run.packed_state import Packing
 from jaxdec.run.processes import Processes
 from jaxdec.run.shares import Shares
@@ -117,7 +117,7 @@ class Program:
         return self.algorithm(self.gossip)
 
     @functools.cached_property
-    def given_rounds(self) -> DynamicRounds | None:
+    def dynamic_rounds(self) -> DynamicRounds | None:
         """The source of each step's graph and masses, if the compiled step takes them as data."""
         settings = self.settings
         if not (settings.graph_is_data or settings.has_masses):
@@ -150,8 +150,8 @@ class Program:
     def masses(self) -> np.ndarray | None:
         """How much each node counts, unless all count equally. All processes ask together."""
         sizes = np.ones(self.settings.nodes)
-        if self.given_rounds is not None and not self.pushes:
-            sizes = sizes * self.given_rounds.masses
+        if self.dynamic_rounds is not None and not self.pushes:
+            sizes = sizes * self.dynamic_rounds.masses
         if self.settings.scored is not None:
             sizes = sizes * self.settings.scored
         return None if (sizes == sizes[0]).all() else sizes
@@ -204,13 +204,15 @@ class Program:
         frozen, specs = self.model.frozen, self.frozen_specs
         phases = self.phases if self.settings.traits.is_one_program else ()
         lifted, packing = self._jitted_steps
-        return TrainStep(lifted, frozen, self.placement, specs, self.given_rounds, phases, packing)
+        return TrainStep(
+            lifted, frozen, self.placement, specs, self.dynamic_rounds, phases, packing
+        )
 
     @functools.cached_property
     def _jitted_steps(self) -> tuple[PhasedJit, Packing | None]:
         """The step for plain and for packed states. They keep what the memory check compiles."""
         step, placement = self.node_step(self.tx, self.settings.seed), self.placement
-        others = (0, None) if self.given_rounds is None else (0, None, None)
+        others = (0, None) if self.dynamic_rounds is None else (0, None, None)
         # The output keeps the input's sharding, so the next step does not recompile.
         state = dataclasses.replace(
             placement.shardings(self.state_specs), step=placement.replicated
@@ -255,7 +257,7 @@ class Program:
             shares=self.shares,
             may_search=self.algorithm.may_search(self.gossip, self.model.params),
         )
-        given = self.given_rounds
+        given = self.dynamic_rounds
         step = make(tx) if given is None else given.node_step(make, self.algorithm, self.gossip)
         sends_shares = self.settings.lift == "mesh" and self.settings.mesh.data > 1
         has_stages = hierarchical or self.gossip.parts > 1 or sends_shares or has_two_hops

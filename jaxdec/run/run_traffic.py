@@ -51,4 +51,6 @@ class Traffic:
         program = self.program
         phases = range(program.topology.period) if program.settings.is_bucketed else program.phases
         params = program.model.params
-        return program.algorithm.bytes_by_step(program.gossip, params, phases, program.given_rounds)
+        return program.algorithm.bytes_by_step(
+            program.gossip, params, phases, program.dynamic_rounds
+        )

@@ -10,7 +10,7 @@ import numpy as np
 from jaxdec import data
 from jaxdec._typing import PyTree
 from jaxdec.distributed.placement import REPLICATED, Placement
-from jaxdec.run.optimizer.given_rounds import DynamicRounds
+from jaxdec.run.optimizer.dynamic_rounds import DynamicRounds
 from jaxdec.run.packed_state import PackedState, Packing
 from jaxdec.workdir.state import TrainState
 from jaxdec.xla.dispatch import PhasedJit

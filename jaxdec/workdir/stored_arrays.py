@@ -11,10 +11,11 @@ import jax.numpy as jnp
 import numpy as np
 from etils import epy
 
-from jaxdec import stacking, storage
+from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.migration import unmerged
 from jaxdec.models.adapters.base import is_key, is_overwritten
+from jaxdec.nodes import stacking
 from jaxdec.storage import retried
 from jaxdec.workdir import empty_arrays, evaluation_point
 

@@ -9,12 +9,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdec import stacking
 from jaxdec._typing import PyTree
 from jaxdec.data.indexed import InOrder
 from jaxdec.distributed.placement import REPLICATED
 from jaxdec.distributed.world import World
 from jaxdec.models.adapters.base import by_name, is_overwritten, replaced
+from jaxdec.nodes import stacking
 from jaxdec.run.evaluation.eval_batches import row_count
 from jaxdec.run.evaluation.evaluate import Evaluation, with_node_means
 

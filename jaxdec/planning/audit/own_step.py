@@ -10,8 +10,8 @@ import numpy as np
 from jaxdec.console import screen
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, feedback, references
+from jaxdec.nodes.nodes import Step
 from jaxdec.planning.audit import Audit, analyze, least_messages, report, targets
-from jaxdec.replicas import Step
 from jaxdec.topology import complete
 
 

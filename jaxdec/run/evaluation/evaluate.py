@@ -11,18 +11,18 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdec import stacking
 from jaxdec._arrays import weighted_mean
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import blocks
 from jaxdec.data.indexed import InOrder
 from jaxdec.distributed.placement import REPLICATED, Placement
 from jaxdec.models.adapters.base import by_name, is_overwritten, picked, replaced
+from jaxdec.nodes import stacking
+from jaxdec.nodes.stacking import consensus_distance
 from jaxdec.run.evaluation import own_tests, shared_tests
 from jaxdec.run.evaluation.eval_batches import row_count
 from jaxdec.run.evaluation.recalibration import recompute, unread_state
 from jaxdec.run.tasks.objective import REPORTED, WEIGHT, Objective
-from jaxdec.stacking import consensus_distance
 
 NodeMetrics = Literal["own", "mean", "none"]
 _Numbered = tuple[PyTree, np.uint32]  # A test batch and its index.

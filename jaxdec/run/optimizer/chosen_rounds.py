@@ -15,7 +15,7 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.config.settings import Settings
 from jaxdec.errors import ConfigError
-from jaxdec.gossip import Gossip, given
+from jaxdec.gossip import Gossip, dynamic_graph
 from jaxdec.topology import Topology
 from jaxdec.xla.watched_step import peek
 
@@ -127,7 +127,7 @@ class _RecordingGossip(Gossip):
                 f"config.weight_nodes={settings.weight_nodes!r} cannot be combined with gossip.on "
                 f"{topology.name}; set it to 'equal', or use a doubly stochastic graph"
             )
-        topology = given.balance_by_mass(topology) if settings.has_masses else topology
+        topology = dynamic_graph.balance_by_mass(topology) if settings.has_masses else topology
         return dataclasses.replace(
             self, topology=topology, known=topology, call=GossipCall(topology)
         )

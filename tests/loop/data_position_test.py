@@ -1,6 +1,6 @@
 """Each row is used once per epoch, or is skipped, whatever happens to a run.
 
-For a longer search: JAXDEC_SEQUENCES=200 pytest tests/trainer/data_position_test.py -k random
+For a longer search: JAXDEC_SEQUENCES=200 pytest tests/loop/data_position_test.py -k random
 """
 
 import dataclasses

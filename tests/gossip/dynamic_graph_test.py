@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from jaxdec import Gossip, nodes, topology, wire
-from jaxdec.gossip.given import UNROLLED, DynamicGraphGossip, EdgeArrays
+from jaxdec.gossip.dynamic_graph import UNROLLED, DynamicGraphGossip, EdgeArrays
 from jaxdec.topology import blocks, changing, functions
 from tests.support import marks
 

@@ -17,9 +17,9 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from jaxdec import stacking
 from jaxdec._typing import PyTree
 from jaxdec.gossip import shared_devices
+from jaxdec.nodes import stacking
 from jaxdec.xla import (
     compiler,
     cudnn,

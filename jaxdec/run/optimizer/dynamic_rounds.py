@@ -15,7 +15,7 @@ import optax
 
 from jaxdec.config.settings import Settings
 from jaxdec.gossip import Gossip
-from jaxdec.gossip.given import DynamicGraphGossip, EdgeArrays
+from jaxdec.gossip.dynamic_graph import DynamicGraphGossip, EdgeArrays
 from jaxdec.models.adapters.base import picked, replaced
 from jaxdec.run.optimizer import clocks
 from jaxdec.run.optimizer.chosen_rounds import GossipCall

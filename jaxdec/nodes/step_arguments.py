@@ -10,8 +10,8 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.tree_util import KeyPath, keystr
 
-from jaxdec import stacking
 from jaxdec._arrays import is_key
+from jaxdec.nodes import stacking
 from jaxdec.xla import replicated
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]  # Those after the state, and the keywords.

@@ -20,16 +20,15 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jax.tree_util import keystr
 from jax.typing import DTypeLike
 
-from jaxdec import stacking, step_arguments
 from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
 from jaxdec.errors import print_warning, warn
 from jaxdec.gossip import drift, feedback, stacked, stale, wire
-from jaxdec.gossip.beside import StackedMixer
 from jaxdec.gossip.buffers import Buffers
 from jaxdec.gossip.gossip import ALLOW
-from jaxdec.nodes import xla_options
-from jaxdec.stacking import on_device
+from jaxdec.gossip.stacked_mixer import StackedMixer
+from jaxdec.nodes import stacking, step_arguments, xla_options
+from jaxdec.nodes.stacking import on_device
 from jaxdec.topology import Topology
 from jaxdec.topology.core import most_exchanges
 from jaxdec.xla import (
