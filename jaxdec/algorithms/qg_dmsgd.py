@@ -42,8 +42,8 @@ def qg_dmsgd(
 
     Returns:
       An optax transform, whose `update` must be called in a function that is mapped over the nodes,
-      for example by `jaxdec.nodes.simulate`. The `phase` argument of `update` is the index of the
-      mixing matrix.
+      for example by `jaxdec.nodes.simulate`. The `phase` argument of `update` is the step number,
+      which selects the mixing matrix.
 
     Raises:
       ValueError: If a hyperparameter is out of range.

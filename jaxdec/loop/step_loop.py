@@ -174,7 +174,7 @@ class StepsPerCall:
     that Ctrl-C and SIGTERM act promptly.
 
     Args:
-      run: The run.
+      settings: The settings of a run.
       loop: Its loop, or None if each call takes one step.
       clock: Returns the time in seconds.
     """

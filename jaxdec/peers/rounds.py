@@ -47,7 +47,7 @@ KINDS: dict[Kind, Callable[..., Averaging]] = {
 
 
 class Stage(enum.Enum):
-    """The phases of the loop. A peer goes back to `JOINING` whenever it has lost the run."""
+    """The stages of the loop. A peer goes back to `JOINING` whenever it has lost the run."""
 
     JOINING = enum.auto()
     TRAINING = enum.auto()
@@ -91,7 +91,7 @@ class PeerLoop:
       examples: The size of this peer's dataset, or 0 if it is unknown.
 
     Attributes:
-      stage: The phase of the loop.
+      stage: The stage of the loop.
       step: The run's step at which this peer's model was last current.
       taken: The number of local steps that this peer has taken.
       generation: The generation of the run that the peer has last joined, or 0.

@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -92,21 +92,13 @@ def build(
     settings, builtin = validate.validate(
         config, abstract=abstract, devices=devices, graphs=graphs, loss_weights=loss_weights
     )
-    settings = dataclasses.replace(settings, is_one_node=processes.node is not None)
-    config = settings.config
-    rebuild = functools.partial(
-        build,
-        task=task,
-        optimizer=optimizer,
-        outer=outer,
-        graphs=graphs,
-        labels=labels,
-        processes=processes,
-    )
-    if labels is not None:
-        labelled = dataclasses.replace(settings.topology, labels=tuple(labels))
-        settings = dataclasses.replace(settings, topology=labelled)
-    trains = not (abstract or lazy)
+    settings = _with_labels_and_processes(settings, labels, processes)
+    config, trains = settings.config, not (abstract or lazy)
+    given: Any = dict(optimizer=optimizer, outer=outer, graphs=graphs, labels=labels)
+    rebuild = functools.partial(build, task=task, processes=processes, **given)
+    if memo is None or "shared_executables" in settings.disable_passes:
+        memo = Memo()
+
     checks_memory = trains and device_memory.limit() is not None
     if checks_memory and task is None and builtin and config.model.pretrained is not None:
         _check_outline(config, builtin, functools.partial(rebuild, abstract=True, devices=devices))
@@ -114,9 +106,8 @@ def build(
     # A peer's anchor is on the host, where the initial weights would be one more model.
     is_new = task is None and builtin is not None and config.model.pretrained is None
     defers = _is_sharded(settings) or (is_new and settings.traits.uses_hub)
+
     own_fields = reads.OfTask()
-    if memo is None or "shared_executables" in settings.disable_passes:
-        memo = Memo()
     if task is None and builtin is None:
         task = memo.task(_for_devices(config, devices), own_fields.watch)
     task, dataset, parts = _task_and_data(
@@ -130,9 +121,7 @@ def build(
         trains=trains,
     )
     if trains and isinstance(task.train, Shards):
-        if not task.train.has_values(names := settings.topology.labels or ()):
-            task.train.check_order(names)
-        task.train.check_order(settings.topology.row_labels)
+        _check_node_order(task.train, settings)
     given_model = task.model
     placement = _place(settings, devices)
     first_node = nodes_of(placement, processes)[:1]
@@ -141,71 +130,144 @@ def build(
     )
     if user_data is None:  # Otherwise, what opens the data has not run again.
         own_fields.check()
+
     shapes = builtin.batch_shapes if builtin else 1
-    if _shares_devices(settings, objective, shapes):
-        settings = sharing.divided(settings, jax.device_count())
-        placement = _place(settings, None)
-    specs = parameter_specs(settings, task.model, objective.pure.params, objective.pure.annotations)
-    frozen_specs = parameter_specs(
-        settings, task.model, objective.pure.frozen, objective.pure.annotations
-    )
+    model = _place_model(settings, task, objective, placement, shapes)
     if isinstance(dataset, sources.UserData):
-        read = functools.partial(columns_read, objective, settings.node_batch_size)
-        dataset.normalizer.set_columns_read(read)
-        if trains and objective.pure.initialize:
-            has_infinite = initializes_infinite(objective.pure, placement, specs)
-            objective = dataclasses.replace(objective, has_infinite=has_infinite)
-    settings, objective = model_needs.match_settings_and_model(settings, objective)
-    gossip = _gossip(settings, objective, placement, specs)
-    if template_run is not None and _without_seed(
-        template_run.config, template_run.settings
-    ) == _without_seed(settings.config, settings):
-        algorithm = dataclasses.replace(template_run.program.algorithm, settings=settings)
-    else:
+        model = _inspect_own_model(model, dataset, trains=trains)
+    model = _match_settings(model)
+    if template_run is not None and not _differs_only_in_seed(template_run, model.settings):
         template_run = None
-        algorithm = make_algorithm(settings, optimizer, objective, gossip, outer, shapes)
-    if optimizer is not None and _searches_from_mixed_weights(algorithm):
-        options = {**settings.algorithm.options, "order": "atc"}
-        named = dataclasses.replace(settings.algorithm, options=options)
-        settings = dataclasses.replace(settings, algorithm=named)
-        gossip = _gossip(settings, objective, placement, specs)
-        algorithm = make_algorithm(settings, optimizer, objective, gossip, outer, shapes)
-    run_data = RunData(settings, dataset, parts, placement, processes)
-    program = Program(
-        settings,
-        objective,
-        algorithm,
-        gossip,
-        placement,
-        processes,
-        batches=run_data.batch_shapes,
-        count_examples=run_data.count_examples,
-        model_name=_model_name(settings, task),
-        origin=task.model.origin if type(task.model) is Gpt else None,
-        frozen_specs=frozen_specs if _is_sharded(settings) else REPLICATED,
-        template=template_run.program if template_run else None,
-    )
-    code = tuple(x for name, x in vars(objective).items() if name not in ("pure", "metrics"))
-    shared = (
-        template_run.shared
-        if template_run
-        else memo.setdefault(code, {}, (objective.pure.params, objective.pure.frozen))
-    )
+    algorithm, gossip = _make_optimizer(model, optimizer, outer, shapes, template_run)
+
+    run_data = RunData(algorithm.settings, dataset, parts, model.placement, processes)
+    program = _make_program(model, task, algorithm, gossip, run_data, processes, template_run)
+    shared = template_run.shared if template_run else _shared_evaluations(model.objective, memo)
     run = Run(config, task, program, run_data, rebuild, shared=shared)
-    run = _with_hierarchy(run, specs, devices, host_of)
+    run = _with_hierarchy(run, model.specs, devices, host_of)
     if settings.algorithm.name in muon_run.NAMES:
-        run = run.with_program(algorithm=muon_run.for_model(run.program.algorithm, objective))
+        run = run.with_program(algorithm=muon_run.for_model(run.program.algorithm, model.objective))
     run = balance.with_given_shares(run)
     if trains and isinstance(given_model, sources.EachNode):
         run = _with_starts(run, given_model.load)
-    if trains and placement.platform == "cpu":
+
+    if trains and model.placement.platform == "cpu":
         _check_host_memory(run.program)
     _check(run, checks_memory=checks_memory)
-    has_weights = trains and not defers
-    if has_weights and placement.platform != "cpu" and device_memory.weights_fit(run.program):
-        # The step, the evaluation and the result then share one copy.
-        return run.with_frozen(Placement(1).replicate(run.program.model.frozen))
-    return _with_placed_frozen(run, frozen_specs) if defers and not abstract else run
+    if defers and not abstract:
+        return _with_placed_frozen(run, model.frozen_specs)
+    return _with_frozen_on_device(run) if trains else run
+
+
+class _PlacedModel(NamedTuple):
+    """A model on its devices, with the PartitionSpecs of its trained and frozen parameters."""
+
+    settings: Settings
+    objective: Objective
+    placement: Placement
+    specs: PyTree
+    frozen_specs: PyTree
+
+
+def _with_labels_and_processes(
+    settings: Settings, labels: Sequence[Hashable] | None, processes: Processes
+) -> Settings:
+    graph = settings.topology
+    graph = graph if labels is None else dataclasses.replace(graph, labels=tuple(labels))
+    return dataclasses.replace(settings, topology=graph, is_one_node=processes.node is not None)
+
+
+def _check_node_order(train: Shards, settings: Settings) -> None:
+    if not train.has_values(names := settings.topology.labels or ()):
+        train.check_order(names)
+    train.check_order(settings.topology.row_labels)
+
+
+def _place_model(
+    settings: Settings, task: Task, objective: Objective, placement: Placement, batch_shapes: int
+) -> _PlacedModel:
+    if _shares_devices(settings, objective, batch_shapes):
+        settings = sharing.divided(settings, jax.device_count())
+        placement = _place(settings, None)
+    pure = objective.pure
+    specs = parameter_specs(settings, task.model, pure.params, pure.annotations)
+    frozen_specs = parameter_specs(settings, task.model, pure.frozen, pure.annotations)
+    return _PlacedModel(settings, objective, placement, specs, frozen_specs)
+
+
+def _inspect_own_model(model: _PlacedModel, own: sources.UserData, *, trains: bool) -> _PlacedModel:
+    """Finds which columns the loss reads, and whether any initial weight is infinite."""
+    read = functools.partial(columns_read, model.objective, model.settings.node_batch_size)
+    own.normalizer.set_columns_read(read)
+    if not (trains and model.objective.pure.initialize):
+        return model
+    has_infinite = initializes_infinite(model.objective.pure, model.placement, model.specs)
+    return model._replace(objective=dataclasses.replace(model.objective, has_infinite=has_infinite))
+
+
+def _match_settings(model: _PlacedModel) -> _PlacedModel:
+    settings, objective = model_needs.match_settings_and_model(model.settings, model.objective)
+    return model._replace(settings=settings, objective=objective)
+
+
+def _make_optimizer(
+    model: _PlacedModel,
+    optimizer: Factory | None,
+    outer: Factory | None,
+    batch_shapes: int,
+    template_run: Run | None,
+) -> tuple[Algorithm, Gossip]:
+    """Returns the algorithm, which has the run's final settings, and its gossip operator."""
+    settings, objective = model.settings, model.objective
+    gossip = _gossip(settings, objective, model.placement, model.specs)
+    if template_run is not None:
+        algorithm = dataclasses.replace(template_run.program.algorithm, settings=settings)
+    else:
+        algorithm = make_algorithm(settings, optimizer, objective, gossip, outer, batch_shapes)
+    if optimizer is None or not _searches_from_mixed_weights(algorithm):
+        return algorithm, gossip
+    options = {**settings.algorithm.options, "order": "atc"}
+    named = dataclasses.replace(settings.algorithm, options=options)
+    model = model._replace(settings=dataclasses.replace(settings, algorithm=named))
+    return _make_optimizer(model, optimizer, outer, batch_shapes, None)
+
+
+def _make_program(
+    model: _PlacedModel,
+    task: Task,
+    algorithm: Algorithm,
+    gossip: Gossip,
+    run_data: RunData,
+    processes: Processes,
+    template_run: Run | None,
+) -> Program:
+    return Program(
+        algorithm.settings,
+        model.objective,
+        algorithm,
+        gossip,
+        model.placement,
+        processes,
+        batches=run_data.batch_shapes,
+        count_examples=run_data.count_examples,
+        model_name=_model_name(model.settings, task),
+        origin=task.model.origin if type(task.model) is Gpt else None,
+        frozen_specs=model.frozen_specs if _is_sharded(model.settings) else REPLICATED,
+        template=template_run.program if template_run else None,
+    )
+
+
+def _shared_evaluations(objective: Objective, memo: Memo) -> dict[Any, Any]:
+    """Returns the cache of evaluations that all runs with this model and loss share."""
+    code = tuple(x for name, x in vars(objective).items() if name not in ("pure", "metrics"))
+    return memo.setdefault(code, {}, (objective.pure.params, objective.pure.frozen))
+
+
+def _with_frozen_on_device(run: Run) -> Run:
+    """Lets the step, the evaluation and the result share one copy of the frozen parameters."""
+    if run.program.placement.platform == "cpu" or not device_memory.weights_fit(run.program):
+        return run
+    return run.with_frozen(Placement(1).replicate(run.program.model.frozen))
 
 
 def _searches_from_mixed_weights(algorithm: Algorithm) -> bool:
@@ -332,8 +394,9 @@ def _with_placed_frozen(run: Run, specs: PyTree) -> Run:
     return run.with_frozen(frozen_initializer(model, run.program.placement, specs)())
 
 
-def _without_seed(config: ConfigDict, settings: Settings) -> tuple[Any, ...]:
-    return config.to_dict() | {"seed": None}, settings.loss_weights
+def _differs_only_in_seed(run: Run, settings: Settings) -> bool:
+    theirs, ours = (x.to_dict() | {"seed": None} for x in (run.config, settings.config))
+    return theirs == ours and run.settings.loss_weights == settings.loss_weights
 
 
 def _with_starts(run: Run, model_of_node: Callable[[int], Any]) -> Run:

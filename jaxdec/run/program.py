@@ -308,7 +308,7 @@ class Program:
     def lower(self, phase: int, shape: int = 0) -> jax.stages.Lowered:
         """Lowers the jitted training step for the run's devices.
 
-        `phase` is the step's position in the repeating communication schedule. `shape` is the index
+        `phase` is the number of a step, which selects how it communicates. `shape` is the index
         of the batch shape. Only translation datasets have more than one batch shape. Their shapes
         are numbered in order of sentence length.
         """

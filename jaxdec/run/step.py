@@ -84,8 +84,8 @@ def make_node_step(
     """Returns a function that runs one node's training step.
 
     The function is `(state, batch, frozen, *, phase) -> (state, metrics)`. `frozen` holds the
-    parameters that are not trained, and `phase` is the index of the mixing matrix. It may also be a
-    tuple with the index of each step in a period. The optimizer then gets a traced phase.
+    parameters that are not trained, and `phase` is the number of a step that communicates as this
+    one does. Given a tuple of those for a whole period, the optimizer gets a traced phase.
 
     Args:
       objective: The model and its loss.

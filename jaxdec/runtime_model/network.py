@@ -157,7 +157,7 @@ class NetworkRound:
     Args:
       topology: the communication topology. If it has groups of nodes that fit the hosts, they
         use hierarchical gossip.
-      phase: the index of the mixing matrix in the topology.
+      phase: the step number, which selects the mixing matrix.
       network: the network between the nodes.
       size: the size of each message in bytes.
     """

@@ -27,7 +27,7 @@ class Edges(NamedTuple):
 
 
 def edges(topology: Topology, phase: int) -> Edges:
-    """Returns the nonzero entries of the topology's mixing matrix number `phase`, sorted by row.
+    """Returns the nonzero entries of the mixing matrix of step `phase`, sorted by row.
 
     The diagonal is included.
 

@@ -49,15 +49,15 @@ class Topology:
     At step t, node i replaces its model x_i by Σ_j W_t[i, j] x_j. Each matrix is stored as a
     "round", which is a tuple of `Exchange` objects. An `Exchange` is one `ppermute`, in which each
     node sends to at most one other. The self-weight W_t[i, i] is one minus the weights of the
-    models that node i receives. A "phase" is the index of a matrix in the sequence.
+    models that node i receives. A `phase` is a step number, and selects matrix `phase % period`.
 
     Args:
       name: A name for logs and plots, usually the constructor with its arguments.
       n: The number of nodes.
-      rounds: For each phase, a tuple of `Exchange`.
+      rounds: For each step of a period, a tuple of `Exchange`.
       outer: The topology between hosts, if this topology is hierarchical.
       local: The number of nodes per host, so that n = outer.n · local.
-      means: The phases whose round is a global average, which runs as one `psum`.
+      means: The steps of a period whose round is a global average, which runs as one `psum`.
       mean_every: The number of steps between the global averages added by `with_mean`, if any.
       column_stochastic: Whether each self-weight makes its column sum to one, instead of its row.
         Such a topology needs push-sum, or `Gossip.push`.
@@ -69,7 +69,7 @@ class Topology:
 
     Raises:
       ValueError: If there are no nodes or rounds, an exchange is invalid, a self-weight would be
-        negative, or a phase in `means` is not a global average.
+        negative, or a round in `means` is not a global average.
 
     Examples:
       >>> import jaxdec
@@ -121,7 +121,7 @@ class Topology:
                 self.rounds[phase],
                 self.n,
                 self.column_stochastic,
-                where=f"topology {self.name}, phase {phase}",
+                where=f"topology {self.name}, matrix {phase}",
             )
         for phase in self._without_repeats(self.means):
             matrix = self.matrix(phase)
@@ -164,11 +164,11 @@ class Topology:
         )
 
     def is_mean(self, phase: int) -> bool:
-        """Returns whether `means` lists mixing matrix number `phase` as a global average."""
+        """Returns whether `means` lists the mixing matrix of step `phase` as a global average."""
         return self._index(phase, reads_matrix=False) in self.means
 
     def messages(self, phase: int) -> int:
-        """Returns the total number of messages that nodes send for mixing matrix number `phase`."""
+        """Returns the total number of messages that nodes send in step `phase`."""
         exchanges, nodes = self.rounds[self._index(phase)], np.arange(self.n)
         return sum(int(np.count_nonzero(nodes != exchange.source)) for exchange in exchanges)
 

@@ -97,7 +97,7 @@ def _through(rounds: Sequence[Callable[[np.ndarray], np.ndarray]], step: Step) -
 
 
 def _mixing(topology: Topology, phase: int) -> Callable[[np.ndarray], np.ndarray]:
-    """Returns a function that multiplies its input by the topology's mixing matrix `phase`.
+    """Returns a function that multiplies its input by the mixing matrix of step `phase`.
 
     The input has the shape [state variables, nodes, vectors], and must have zero mean over nodes.
     """

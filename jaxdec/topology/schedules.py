@@ -210,7 +210,7 @@ def _over_hosts(name: str, outer: Topology, local: int) -> Topology:
 def _flatten(outer: Topology, phase: int, local: int) -> Round:
     """Converts one gossip step between hosts into the equivalent messages between their replicas.
 
-    `outer` is the topology between hosts, `phase` the index of its mixing matrix, and `local` the
+    `outer` is the topology between hosts, `phase` the step number, and `local` the
     number of replicas per host.
     """
 

@@ -82,7 +82,7 @@ def _disagreement_basis(n: int) -> np.ndarray:
 
 
 def is_symmetric(topology: Topology, phase: int = 0) -> bool:
-    """Returns whether the mixing matrix number `phase` is symmetric."""
+    """Returns whether the mixing matrix of step `phase` is symmetric."""
     each = blocks.edges(topology, phase)
     back = np.argsort(each.source * topology.n + each.receiver)
     transposed = blocks.Edges(each.source[back], each.receiver[back], each.weight[back])

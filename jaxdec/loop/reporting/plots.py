@@ -76,7 +76,7 @@ def plot_topology(topology: Topology) -> Figure:
             axes.text(0.5, 0.5, f"{topology.n:,} nodes are too many to draw", ha="center")
             axes.set_axis_off()
         axes.set_title(
-            "global average" if topology.is_mean(phase) else f"phase {phase}", fontsize=10
+            "global average" if topology.is_mean(phase) else f"step {phase}", fontsize=10
         )
     more = f" (first {len(shown)} of {len(phases)} rounds)" if len(phases) > len(shown) else ""
     figure.suptitle(topology.name + more, fontsize=11, **AS_TEXT)

@@ -67,7 +67,8 @@ class Throughput:
     It warns once if the run is input-bound, and once if it is host-bound.
 
     Args:
-      run: The run.
+      program: What the run computes.
+      run_data: The run's data.
       note: Prints a warning.
     """
 

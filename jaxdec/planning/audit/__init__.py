@@ -400,7 +400,7 @@ def least_messages(topology: Topology, phase: int, hosts: tuple[int, ...]) -> in
 
     Args:
       topology: the communication topology.
-      phase: the index of the step's mixing matrix in the topology.
+      phase: the step number, which selects the mixing matrix.
       hosts: the host of each node.
 
     >>> import jaxdec

@@ -16,8 +16,8 @@ Results = dict[str, Any]  # What `jaxdec audit --json` writes.
 
 
 def _least_hidden(results: Results) -> dict[str, Any]:
-    sending = [phase for phase in results["phases"] if phase["gossip_bytes"]]
-    return min(sending or results["phases"], key=lambda phase: phase["flops_in_flight_share"])
+    sending = [step for step in results["phases"] if step["gossip_bytes"]]
+    return min(sending or results["phases"], key=lambda step: step["flops_in_flight_share"])
 
 
 def hidden(results: Results) -> float:
