@@ -25,14 +25,15 @@ PLAN = "jaxdec plan --config=gpt2_small:fast --target=cuda:a100:4x4 --link=25Gbi
 SAVE_ACCURACIES = """
 import json, pathlib
 gossip = [run.summary["eval/accuracy"] for run in study.results["gossip, one neighbour"]]
+assert abs(state[0] - 3.5).max() < 0.1, state[0]  # The example of a transform.
 found = {"fit": result.summary["eval/accuracy"], "compare": sum(gossip) / len(gossip)}
 pathlib.Path("accuracies.json").write_text(json.dumps(found))
 """
 
 
 def readme_examples() -> tuple[str, str]:
-    """Returns the README's Python blocks as one program, and its `jaxdec` commands as a script."""
-    text = (ROOT / "README.md").read_text()
+    """Returns the Python blocks of the README and its sequel as a program, and their commands."""
+    text = "".join((ROOT / x / "README.md").read_text() for x in (".", "experiments/quickstart"))
     program = "\n".join(re.findall(r"```python\n(.*?)```", text, flags=re.DOTALL))
     shell = "".join(re.findall(r"```bash\n(.*?)```", text, flags=re.DOTALL))
     commands = "\n".join(line for line in shell.splitlines() if line.startswith("jaxdec "))

@@ -31,7 +31,7 @@
 # or a wheel in its folder, and otherwise asks for the wheel that `pip wheel --no-deps .` builds in
 # a clone. Or set `SOURCE` to the path of a clone or wheel, or to a `git+https://` URL.
 
-# %%
+# %% jupyter={"source_hidden": true}
 # @title Install jaxdec { display-mode: "form" }
 SOURCE = ""  # @param {type:"string"}
 import glob
@@ -153,10 +153,14 @@ jax.config.update("jax_enable_x64", True)  # float64 separates mistakes from rou
 #
 # Stack the nodes' models as the rows of X. One gossip step computes W X, where node i gives weight
 # W[i, j] to the model of node j. On this graph, each node receives from one other node per step.
-# Below, node 0 starts at 1 and the others at 0. After three steps, every node holds the mean, 1/8.
+# Three panels show W, where blue is a weight of ½ and white is 0. In the fourth, node 0 starts at 1
+# and the others at 0. After three steps, every node holds the mean, 1/8.
 
 # %%
 topology = jaxdec.topology.one_peer_exponential(8)
+
+# %% jupyter={"source_hidden": true}
+# @title Plot the matrices and the values { display-mode: "form" }
 x = np.eye(8)[0]
 figure, panels = plt.subplots(1, 4, figsize=(10, 3), layout="constrained")
 held = [x]
@@ -285,6 +289,9 @@ print("every step matches NumPy")
 sgd = jaxdec.algorithms.decentralize(optax.sgd(0.1), jaxdec.Gossip(ring))
 runs = {"optax.sgd on a ring": train(sgd, ring, 300), "EXTRA on a ring": ours}
 runs["optax.adam, one_peer_exponential"] = simulated
+
+# %% jupyter={"source_hidden": true}
+# @title Plot the distance { display-mode: "form" }
 figure, axes = plt.subplots(figsize=(7, 3.8), layout="constrained")
 for name, models in runs.items():
     axes.semilogy(np.linalg.norm(models - best, axis=-1).mean(axis=1), label=name)

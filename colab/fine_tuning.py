@@ -26,7 +26,7 @@
 # or a wheel in its folder, and otherwise asks for the wheel that `pip wheel --no-deps .` builds in
 # a clone. Or set `SOURCE` to the path of a clone or wheel, or to a `git+https://` URL.
 
-# %%
+# %% jupyter={"source_hidden": true}
 # @title Install jaxdec { display-mode: "form" }
 SOURCE = ""  # @param {type:"string"}
 import glob

@@ -26,7 +26,7 @@
 # or a wheel in its folder, and otherwise asks for the wheel that `pip wheel --no-deps .` builds in
 # a clone. Or set `SOURCE` to the path of a clone or wheel, or to a `git+https://` URL.
 
-# %%
+# %% jupyter={"source_hidden": true}
 # @title Install jaxdec { display-mode: "form" }
 SOURCE = ""  # @param {type:"string"}
 import glob
@@ -181,7 +181,8 @@ runs = {
 # has the speed of momentum SGD and the accuracy of SGD.
 
 
-# %%
+# %% jupyter={"source_hidden": true}
+# @title Plot the distance { display-mode: "form" }
 def distance(models):
     """Returns the distance from the global optimum, averaged over nodes."""
     return np.linalg.norm(models - best, axis=-1).mean(axis=0)
@@ -202,7 +203,8 @@ plt.show()
 # optima. At the fixed point, momentum turns a gradient G into a step of G + βG + β²G + … = G/(1 −
 # β). At β = 0.9 the gradient is thus ten times stronger, while gossip is unchanged.
 
-# %%
+# %% jupyter={"source_hidden": true}
+# @title Plot the optima and the final models { display-mode: "form" }
 figure, (left, right) = plt.subplots(1, 2, figsize=(10, 4.4), layout="constrained")
 left.scatter(*local_optima.T, color="gray", label="local optimum")
 for color, size, (name, models) in zip(("C0", "C1", "C2"), (90, 30, 30), runs.items(), strict=True):
@@ -224,7 +226,8 @@ plt.show()
 #
 # `dmsgd` applies momentum to the gradient: m ← βm + G; X⁺ = W(X − γm). DecentLaM applies it to the
 # whole step, including gossip: v ← βv + X − W(X − γG); X⁺ = X − v. At the fixed point v = 0, so X
-# = W(X − γG). That is the fixed point of SGD without momentum, for any β.
+# = W(X − γG). That is the fixed point of SGD without momentum, for any β. In the plot,
+# the final distance of `dmsgd` grows with 1 / (1 − β), and that of DecentLaM stays the same.
 
 # %%
 momenta = [0, 0.5, 0.8, 0.9, 0.95]
@@ -250,6 +253,9 @@ plt.show()
 # `symmetric_exponential` and, up to 16 nodes, lazy pairs at β = 0.9. `jaxdec.fit` rejects unstable
 # graphs and names alternatives. To use it, call `jaxdec.fit(..., optimizer="decentlam",
 # topology="ring", algorithm={"learning_rate": 0.1})`.
+#
+# The next cell prints the spectral radius of the update on two graphs, which must be below 1, and
+# the error for the unstable one.
 
 # %%
 for topology in (ring, jaxdec.topology.one_peer_exponential(8)):

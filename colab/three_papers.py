@@ -14,9 +14,11 @@
 # ---
 
 # %% [markdown]
-# # Three papers in three plots
+# # Gossip, and three papers
 #
-# Each section compares one paper's method with its baselines on a small problem:
+# In decentralized training, each node keeps its own model, and averages it with a few neighbours
+# instead of waiting for an all-reduce. This notebook writes that averaging in plain JAX, and then
+# compares three methods with their baselines on small problems:
 #
 # 1. **Decentralized Adam** ([arXiv 2410.11998](https://arxiv.org/abs/2410.11998)) on small batches.
 # 2. **DecentLaM** ([arXiv 2104.11981](https://arxiv.org/abs/2104.11981)) on non-IID data.
@@ -27,7 +29,7 @@
 # or a wheel in its folder, and otherwise asks for the wheel that `pip wheel --no-deps .` builds in
 # a clone. Or set `SOURCE` to the path of a clone or wheel, or to a `git+https://` URL.
 
-# %%
+# %% jupyter={"source_hidden": true}
 # @title Install jaxdec { display-mode: "form" }
 SOURCE = ""  # @param {type:"string"}
 import glob
@@ -126,12 +128,60 @@ core = ("jax", "jaxlib", "flax", "optax", "numpy", "scipy", "matplotlib")
 check_not_replaced({name: sys.modules[name].__version__ for name in core if name in sys.modules})
 
 # %% [markdown]
+# ## Gossip in plain JAX
+#
+# Each of eight CPU devices is a node, and its model is one number. `shard_map` runs `gossip` on
+# every node. `ppermute` sends each node's number to one other node, which takes the average.
+# JAX creates these devices only before its first computation, so run this cell before other code.
+
+# %%
+import jax
+import numpy as np
+
+jax.config.update("jax_num_cpu_devices", 8)
+mesh = jax.make_mesh((8,), ("node",), devices=jax.devices("cpu"))
+
+
+@jax.jit(static_argnums=1)
+@jax.shard_map(mesh=mesh, in_specs=(jax.P("node"), None), out_specs=jax.P("node"))
+def gossip(x, distance):
+    theirs = jax.lax.ppermute(x, "node", [(i, (i + distance) % 8) for i in range(8)])
+    return (x + theirs) / 2
+
+
+x = jax.device_put(np.arange(8.0), jax.NamedSharding(mesh, jax.P("node")))
+print("at first:  ", x)
+for distance in (1, 2, 4):
+    x = gossip(x, distance)
+    print(f"distance {distance}:", x)
+
+# %% [markdown]
+# Each round keeps the mean, and brings the nodes closer together. After three rounds, all hold the
+# mean, 3.5. This graph is `one_peer_exponential` in jaxdec.
+#
+# ## The three update rules
+#
+# Stack the nodes' models as the rows of X, and their gradients as the rows of G. One round of
+# gossip then computes W X, where node i gives the weight W[i, j] to node j. With learning rate γ:
+#
+# | method | a step | idea |
+# |---|---|---|
+# | momentum SGD (DmSGD) | m ← β m + G;  X ← W (X − γ m) | the baseline |
+# | decentralized Adam | X ← W X − γ Adam(G) | W X needs no gradient, so both can run at once |
+# | DecentLaM | v ← β v + X − W (X − γ G);  X ← X − v | momentum applies to the gossip too |
+# | AD-PSGD | xᵢ, xⱼ ← (xᵢ + xⱼ) / 2;  xᵢ ← xᵢ − γ gᵢ | worker i does this whenever it is ready |
+#
+# jaxdec has the first three as optax transforms, and runs AD-PSGD's workers around any optimizer.
+#
 # ## The setting
 #
-# One device simulates all nodes, in float32, and nothing is downloaded. With `"cpu"`, the notebook
-# takes a few minutes. `"gpu"` has more nodes, wider models, longer runs and more seeds, and
-# `"trial"` only checks that the cells run. The text describes the results of `"cpu"`. In each plot,
-# a band is one standard error over the seeds.
+# From here on, one device simulates all nodes, in float32, and nothing is downloaded. With `"cpu"`,
+# the notebook takes a few minutes. `"gpu"` has more nodes, wider models, longer runs and more
+# seeds, and `"trial"` only checks that the cells run. The text describes the results of `"cpu"`.
+#
+# The second cell defines two small models and `compare`, which calls `jaxdec.compare`. That trains
+# each variant with each seed, and prints the final test metrics of the nodes' mean model. Tables
+# give the mean ± standard error over the seeds, and a band in a plot is one standard error.
 
 # %%
 SETTING = "cpu"  # @param ["cpu", "gpu", "trial"]
@@ -141,36 +191,17 @@ NODES, WIDTH, STEPS, SEEDS = {
     "trial": (4, 8, 2, 1),
 }[SETTING]
 
-# %%
+# %% jupyter={"source_hidden": true}
+# @title Data, models and plots { display-mode: "form" }
 import optax
 from flax import nnx
 from IPython.display import display
 
 import jaxdec
 
-
-def compare(model, loss, dataset, variants, steps=STEPS, **options):
-    """Trains each variant with each seed, and prints the final test metrics of the mean models."""
-    options |= dict(train=dataset.train, test=dataset.test, nodes=NODES, seeds=SEEDS, steps=steps)
-    options |= dict(eval_every=max(steps // 20, 5), eval_nodes=False, lift="simulate")
-    study = jaxdec.compare(model, loss, variants=variants, verbose=False, **options)
-    print(study)
-    return study
-
-
-# %% [markdown]
-# ## Decentralized Adam, with and without accumulation
-#
-# Each node runs Adam on its own small batch, so its second moment is noisier than under all-reduce.
-# The accumulated variant updates its moments from the mean gradient of a window of steps. Here a
-# model predicts the next character of Python's standard library, with two examples per node.
-#
-# A virtual clock gives the time on a slow link: each node has 1 Gbit/s, a gradient takes 0.5
-# seconds, and the model counts as 100 MB.
-
-# %%
 prepare = [sys.executable, "-m", "jaxdec", "data", "prepare", "stdlib"]
 subprocess.run(prepare, check=True, stdout=subprocess.DEVNULL)
+characters, digits = jaxdec.data.load("stdlib", context=4), jaxdec.data.load("digits")
 
 
 def character_model(rngs):
@@ -188,11 +219,42 @@ def next_character(model, batch):
     return optax.softmax_cross_entropy_with_integer_labels(logits, following).mean()
 
 
+def classifier(rngs):
+    return jaxdec.models.Mlp((8, 8, 1), 10, hidden=(WIDTH,), rngs=rngs)
+
+
+def compare(model, loss, dataset, variants, steps=STEPS, **options):
+    options |= dict(train=dataset.train, test=dataset.test, nodes=NODES, seeds=SEEDS, steps=steps)
+    options |= dict(eval_every=max(steps // 20, 5), eval_nodes=False, lift="simulate")
+    if dataset is characters:
+        options |= dict(eval_examples=10_000, eval_batch=2_000)
+    study = jaxdec.compare(model, loss, variants=variants, verbose=False, **options)
+    print(study)
+    return study
+
+
+def show(study, x, title, highest=None):
+    figure = study.plot(x=x)
+    figure.axes[0].set(title=title, ylim=(None, highest))
+    display(figure)
+
+
+# %% [markdown]
+# ## Decentralized Adam, with and without accumulation
+#
+# Each node runs Adam on its own small batch, so its second moment is noisier than under all-reduce.
+# The accumulated variant updates its moments from the mean gradient of a window of steps. Here a
+# model predicts the next character of Python's standard library, with two examples per node.
+#
+# A virtual clock gives the time on a slow link: each node has 1 Gbit/s, a gradient takes 0.5
+# seconds, and the model counts as 100 MB.
+
+# %%
 adam = dict(learning_rate=0.016, b2=0.98)
 study = compare(
     character_model,
     next_character,
-    jaxdec.data.load("stdlib", context=4),
+    characters,
     {
         "all-reduce Adam": dict(algorithm=dict(name="allreduce", optimizer="adamw", **adam)),
         "decentralized Adam": dict(algorithm=dict(name="decentralized_adamw", **adam)),
@@ -201,24 +263,15 @@ study = compare(
     steps=5 * STEPS,
     batch_size=2 * NODES,
     schedule=dict(name="cosine", warmup_steps=STEPS // 2, end=0.1),
-    eval_examples=10_000,
-    eval_batch=2_000,
     clock=dict(seconds=0.5, bandwidth=1e9 / 8, model_bytes=100e6),
 )
-figure = study.plot(x="steps")
-grid = figure.add_gridspec(1, 2)
-left = figure.axes[0]
-left.set(title="Adam on small local batches", ylim=(None, 3), subplotspec=grid[0])
-right = figure.add_subplot(grid[1], sharey=left, title="At 1 Gbit/s", xlabel="virtual seconds")
-for line in study.plot(x="seconds").axes[0].lines:
-    right.plot(*line.get_data(), color=line.get_color(), linestyle=line.get_linestyle())
-figure.set_figwidth(11)
-display(figure)
+show(study, "seconds", "Adam on small local batches, at 1 Gbit/s", highest=3)
 
 # %% [markdown]
-# Gossip sends less and overlaps with the gradient, so its runs end sooner.
-# Accumulation closes most of the gap to all-reduce. The gap is this large because `b2=0.98`
-# averages over few examples. With `b2=0.999`, accumulation matters much less.
+# For the same number of steps, all-reduce ends at the lowest loss, as the table shows. But gossip
+# sends less and overlaps with the gradient, so its steps take half the time. In the plot, the
+# variant with accumulation is ahead of all-reduce for as long as it runs. Without accumulation,
+# decentralized Adam gains nothing: it falls behind all-reduce before it ends.
 #
 # ## DecentLaM on non-IID data
 #
@@ -230,14 +283,7 @@ display(figure)
 # At momentum 0.9, DecentLaM is stable on this graph with up to 16 nodes.
 
 # %%
-digits = jaxdec.data.load("digits")
 lazy_pairs = dict(name="one_peer_exponential", symmetric=True, lazy=True)
-
-
-def classifier(rngs):
-    return jaxdec.models.Mlp((8, 8, 1), 10, hidden=(WIDTH,), rngs=rngs)
-
-
 study = compare(
     classifier,
     jaxdec.make_loss(),
@@ -251,13 +297,12 @@ study = compare(
     data=dict(partition="by_class"),
     batch_size=64 * NODES,
 )
-figure = study.plot()
-figure.axes[0].set(title="Momentum on non-IID data", ylim=(None, 1))
-display(figure)
+show(study, "steps", "Momentum on non-IID data", highest=1)
 
 # %% [markdown]
-# DecentLaM catches up with all-reduce, and sends one model per step where all-reduce sends 1.75.
-# The notebook `momentum_bias` explains why momentum SGD stays behind.
+# DecentLaM starts more slowly than all-reduce, and ends at about its loss. It sends one model per
+# step, where all-reduce sends 1.75. Momentum SGD stays far behind, and the notebook `momentum_bias`
+# explains why.
 #
 # ## AD-PSGD with a straggler
 #
@@ -282,14 +327,13 @@ study = compare(
     clock=dict(seconds=0.1),
     asynchronous=dict(slow_factor=10.0),
 )
-figure = study.plot(x="seconds")
-figure.axes[0].set(title="One worker is ten times slower")
-display(figure)
+show(study, "seconds", "One worker is ten times slower")
 
 # %% [markdown]
-# AD-PSGD reaches a similar loss in a fraction of the time, because the fast workers compute most
-# of the gradients. That suits IID data. Otherwise, the slow worker's data would count less.
+# The curves of all-reduce and D-PSGD lie on top of each other. AD-PSGD reaches the same loss in
+# about a ninth of their time, because the fast workers compute most of the gradients. That suits
+# IID data. Otherwise, the slow worker's data would count less.
 #
 # These runs are small, and the methods in each plot share one learning rate. To tune it for each
 # method, pass `learning_rates` to `jaxdec.compare`. In the repository, `experiments/CLAIMS.md`
-# compares the papers' claims with our studies.
+# compares the papers' claims with our studies. Next, the notebook `your_model` trains your own.

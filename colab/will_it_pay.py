@@ -27,7 +27,7 @@
 # or a wheel in its folder, and otherwise asks for the wheel that `pip wheel --no-deps .` builds in
 # a clone. Or set `SOURCE` to the path of a clone or wheel, or to a `git+https://` URL.
 
-# %%
+# %% jupyter={"source_hidden": true}
 # @title Install jaxdec { display-mode: "form" }
 SOURCE = ""  # @param {type:"string"}
 import glob
@@ -215,7 +215,8 @@ def task(config):
 #   over the graph's period. It breaks ties between options of similar speed.
 #
 # The plot shows the speed-up for other bandwidths (horizontal) and for more variable gradient
-# times (vertical). Darker means a larger speed-up. On fast links all-reduce also overlaps fully,
+# times (vertical). Blue means that gossip is faster, by the factor on the colour bar.
+# On fast links all-reduce also overlaps fully,
 # and on very slow links gossip has to wait too.
 
 # %%
@@ -239,6 +240,7 @@ Image("plan.png", width=700)
 # A recipe is a config that comes with jaxdec. As in other programs that use ml_collections,
 # `--config.FIELD=VALUE` overrides a field. This trains the recipe `quickstart` on four simulated
 # nodes, with the recommended method. `jaxdec train --help=all` lists all recipes and fields.
+# The run prints what it trains, its progress, and a table of its final figures.
 
 # %% language="bash"
 # export TTY_COMPATIBLE=0  # Prints lines instead of a progress bar.

@@ -27,7 +27,7 @@
 # or a wheel in its folder, and otherwise asks for the wheel that `pip wheel --no-deps .` builds in
 # a clone. Or set `SOURCE` to the path of a clone or wheel, or to a `git+https://` URL.
 
-# %%
+# %% jupyter={"source_hidden": true}
 # @title Install jaxdec { display-mode: "form" }
 SOURCE = ""  # @param {type:"string"}
 import glob
@@ -199,7 +199,8 @@ alone = jaxdec.fit(model, loss, topology="isolated", **options)
 # learns only its sector. The right panel shows that isolated models drift apart. With gossip they
 # stay close, and they converge as the learning rate decays.
 
-# %%
+# %% jupyter={"source_hidden": true}
+# @title Plot the accuracy and the distance { display-mode: "form" }
 figure, (left, right) = plt.subplots(1, 2, figsize=(10, 3.6), layout="constrained")
 for name, result in {"gossip": gossip, "alone": alone}.items():
     steps, by_node = zip(*result.history["eval/accuracy_nodes"].items(), strict=True)
@@ -218,7 +219,8 @@ plt.show()
 # model's predictions, and the dots are its training examples. With gossip, a node classifies
 # regions from which it never saw an example.
 
-# %%
+# %% jupyter={"source_hidden": true}
+# @title Plot the predictions { display-mode: "form" }
 line = np.linspace(-1.1, 1.1, 150, dtype=np.float32)
 plane = np.stack(np.meshgrid(line, line), axis=-1).reshape(-1, 2)
 colors = {"cmap": ListedColormap(["tab:blue", "tab:orange", "tab:green"]), "vmin": 0, "vmax": 2}
@@ -242,9 +244,6 @@ plt.show()
 # `jaxdec.compare` takes the arguments of `fit`, and trains each variant with several seeds. The
 # table gives the mean model's test metrics as mean ± standard error, and the bytes that a node
 # sent. Add a variant such as `dict(topology="ring")`, or plot against `x="bytes"`.
-#
-# From here, the notebook `any_optimizer` builds a custom training loop, and `will_it_pay` predicts
-# whether gossip is faster on your hardware.
 
 # %%
 variants = {
@@ -255,5 +254,14 @@ variants = {
 study = jaxdec.compare(model, loss, variants=variants, seeds=4, **options)
 print(study)
 
+# %% [markdown]
+# Gossip sends less than all-reduce, but ends at a far higher loss, and about two points of accuracy
+# behind. This split is extreme: each node's gradient pulls towards its own sector. The plot shows
+# that all-reduce also learns the task in much fewer steps, and that isolated nodes never learn it.
+
 # %%
 study.plot(y="eval/accuracy")
+
+# %% [markdown]
+# From here, `momentum_bias` shows a remedy for non-IID data, `any_optimizer` builds a custom
+# training loop, and `will_it_pay` predicts whether gossip is faster on your hardware.

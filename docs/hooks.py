@@ -12,7 +12,8 @@ from mkdocs.structure.pages import Page
 ROOT = pathlib.Path(__file__).parent.parent
 START = "start.md"  # Under its own name, the README would replace the index.
 OTHERS = (
-    *("CHANGELOG.md", "CONTRIBUTING.md", "LICENSE", "colab/*.ipynb", "configs/*.py"),
+    *("CHANGELOG.md", "CITATION.cff", "CONTRIBUTING.md", "LICENSE"),
+    *("colab/*.ipynb", "configs/*.py"),
     *("experiments/**/*.md", "experiments/**/*.png", "examples/*.md", "examples/*.py"),
 )
 
@@ -29,6 +30,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
     """Rewrites links between docs/ and the repository root as links within the site."""
     if "/" in page.file.src_uri:
+        markdown = markdown.replace("](../../README.md", f"](../../{START}")
         return re.sub(r"\]\(((?:\.\./)+)docs/", r"](\1", markdown)
     return re.sub(r"\]\((\.\./|docs/)", "](", markdown).replace("](README.md)", f"]({START})")
 

@@ -1,4 +1,4 @@
-"""Runs the README's comparison.
+"""Runs the project's README, and then the comparison in this study's.
 
 Run: python -m experiments.quickstart.run
 
@@ -29,7 +29,8 @@ def tables() -> dict[str, str]:
 
 
 def main() -> None:
-    blocks = re.findall(r"```python\n(.*?)```", (HERE / "../../README.md").read_text(), re.DOTALL)
+    text = (HERE / "../../README.md").read_text() + (HERE / "README.md").read_text()
+    blocks = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     names: dict[str, Any] = {}
     with contextlib.chdir(HERE):
         exec("\n".join(blocks), names)

@@ -60,9 +60,10 @@ def with_saved_buffers(text):
 
 
 def counting_rows():
-    """Returns the README's trainer, and its version with the manual's all-reduce in int4."""
-    readme = re.search(r"(?s)```diff\n(.*?)```", (ROOT / "README.md").read_text())[1]
-    text = applied(readme, dropped="-")
+    """Returns the manual's trainer without checkpoints, and its version with all-reduce in int4."""
+    text = applied(DIFF, dropped="-")
+    text = re.sub(r"(?s)with ocp.*?(?=    for t)", "for start in [0]:\n", text)
+    text = re.sub(r".*manager\.save.*\n", "", text)
     lines = re.search(r'nodes = .*"int4"\)\ntx = .*\n', PAGE)[0].replace("(4", "(n")
     all_reduce = re.sub(r"(?m)^nodes = .*\n", lines, text)
     versions = text, all_reduce.replace(", params=lambda state: state.params", "")
@@ -80,7 +81,7 @@ def test_the_plain_trainer_learns_and_needs_eleven_new_lines(tmp_path, monkeypat
     monkeypatch.chdir(tmp_path)
     assert run(program(dropped="+"))["loss"] < 0.6
     assert len(re.findall(r"(?m)^\+", DIFF)) == 11
-    assert "Eleven lines" in (ROOT / "README.md").read_text()
+    assert "eleven lines" in (ROOT / "README.md").read_text()
 
 
 @pytest.mark.hosts

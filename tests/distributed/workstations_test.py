@@ -148,10 +148,13 @@ def test_the_manuals_commands_survive_kills_bitwise(kills, trial, tmp_path):
 
 @pytest.mark.weekly(reason="tools/restarts_test.py checks MIN_HOSTS with a stand-in for mpirun")
 @pytest.mark.release
-def test_the_readme_commands_train_on_three_of_four_hosts(tmp_path):
+def test_the_manual_s_commands_train_on_three_of_four_hosts(tmp_path):
     section = README.partition("## Train on a cluster")[2].replace("\\\n", "")
-    blocks = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
-    [prepare] = re.findall("jaxdec data prepare .*", blocks[0])
+    [prepare] = re.findall("jaxdec data prepare .*", section)
+    manual = (ROOT / "docs" / "cluster.md").read_text()
+    job = "\n".join(
+        re.findall(r"(?m)^(?:jaxdec launch --print=mpirun|flags=|MIN_HOSTS=).*", manual)
+    )
     data = f"export TFDS_DATA_DIR={tmp_path}/data"
     prepare_tokens(f"{data}\n{prepare}", tmp_path)
     small = f"{FLAGS} --config.batch_size=12 --config.accumulate=1"
@@ -160,7 +163,7 @@ def test_the_readme_commands_train_on_three_of_four_hosts(tmp_path):
         cluster.head.run("ip", "link", "set", "host3", "down")
         first = cluster.hosts[0]
         first.path(f"{HOME}/hosts").write_text("host0\nhost1\nhost2\nhost3\n")
-        output = first.start("bash", "-ec", f"{data}\n{blocks[1].strip()} {small}").finish()
+        output = first.start("bash", "-ec", f"{data}\n{job} {small}").finish()
         first.run("cp", "-r", "run", tmp_path)
     assert "host3 does not answer" in output
     summary, records = runs.summary(tmp_path / "run"), read_records(tmp_path / "run")

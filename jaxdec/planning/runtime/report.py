@@ -210,7 +210,12 @@ def picture(
     axes = figure.add_subplot()
     gigabits = rates * 8 / 1e9
     most = max(1.1, float(np.abs(np.log2(ratio)).max()))
-    axes.contourf(gigabits, spreads, np.log2(ratio), np.linspace(-most, most, 25), cmap="RdBu")
+    levels = np.linspace(-most, most, 25)
+    shades = axes.contourf(gigabits, spreads, np.log2(ratio), levels, cmap="RdBu")
+    doublings = np.arange(-int(most), int(most) + 1)
+    figure.colorbar(shades, label="speed-up").set_ticks(
+        doublings, labels=[f"{2.0**each:g}×" for each in doublings]
+    )
     lines = axes.contour(
         gigabits, spreads, ratio, [0.8, 1.03, 1.25, 1.5, 2, 3, 4], colors="black", linewidths=0.7
     )
