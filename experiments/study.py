@@ -68,7 +68,7 @@ class Study:
     def _train(self, added: list[dict[str, Any]], most: int, jobs: int) -> None:
         """Adds the missing runs to results.jsonl. Their workdirs are kept only until then."""
         recorded = rows.read(self.folder)
-        runs = sweep.configured(self.get_config, added)
+        runs = sweep.make_configs(self.get_config, added)
         if missing := [run for run in runs if sweep.key(run[1]) not in recorded]:
             for line in sweep.sweep(missing, self.folder / "unfinished", most, jobs):
                 recorded[line["key"]] = {k: x for k, x in line.items() if k != "workdir"}

@@ -241,7 +241,7 @@ class NotFiniteError(RuntimeError):
 
 
 RETRY = 75  # EX_TEMPFAIL: the exit code after which a scheduler should restart the job.
-_DIVERGED_CODE = "JAXDEC_DIVERGED_EXIT_CODE"
+_DIVERGED_CODE_VARIABLE = "JAXDEC_DIVERGED_EXIT_CODE"
 EXIT_CODES: dict[type[Exception], int] = {
     ConfigError: 2,
     DataError: 2,
@@ -264,7 +264,7 @@ _PASSING_ERRNOS = errno.EIO, errno.ENOTCONN, errno.ESHUTDOWN, errno.ESTALE, errn
 _PASSING_STATUSES = "DEADLINE_EXCEEDED: ", "UNAVAILABLE: "  # TensorStore's, for a bucket
 
 
-def is_passing(error: BaseException | None) -> bool:
+def is_transient(error: BaseException | None) -> bool:
     """Returns whether a process has failed on its own, for a reason that a restart may outlast."""
     if not isinstance(error, ConfigError | DataError | CheckpointError | OSError):
         return isinstance(error, FailedWhileStoppingError)
@@ -277,9 +277,9 @@ def exit_code(error: BaseException) -> int:
         return error.code
     if isinstance(error, KeyboardInterrupt):
         return 130
-    if is_passing(error):
+    if is_transient(error):
         return RETRY
     # Kubernetes tells failures apart only by their codes, and must not restart a diverged run.
-    if isinstance(error, TrainingDivergedError) and _DIVERGED_CODE in os.environ:
-        return int(os.environ[_DIVERGED_CODE])
+    if isinstance(error, TrainingDivergedError) and _DIVERGED_CODE_VARIABLE in os.environ:
+        return int(os.environ[_DIVERGED_CODE_VARIABLE])
     return next((EXIT_CODES[kind] for kind in type(error).mro() if kind in EXIT_CODES), 1)

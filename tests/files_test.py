@@ -188,16 +188,16 @@ def test_measured_seconds_are_a_column_or_a_row(tmp_path):
         ("b", "0.5 2"),
     ):
         (tmp_path / name).write_text(written)
-        assert clock.measured(str(tmp_path / name)).tolist() == [0.5, 2.0]
+        assert clock.read_gradient_times(str(tmp_path / name)).tolist() == [0.5, 2.0]
     for heading in ("step_time_ms", "Time (µs)", "stepTimeMs", "milliseconds"):
         (tmp_path / "a.csv").write_text(f"{heading}\n20\n30\n", encoding="utf-8")
         with pytest.raises(ValueError, match="names the unit"):
-            clock.measured(tmp_path / "a.csv")
+            clock.read_gradient_times(tmp_path / "a.csv")
     (tmp_path / "a.csv").write_text("Items of the bus, timing_s\n20\n30\n")
-    assert clock.measured(tmp_path / "a.csv").tolist() == [20, 30]
+    assert clock.read_gradient_times(tmp_path / "a.csv").tolist() == [20, 30]
     np.savez(tmp_path / "c.npy", [1.0])
     with pytest.raises(ValueError, match=r"cannot read gradient times .* is an archive"):
-        clock.measured(tmp_path / "c.npy.npz")
+        clock.read_gradient_times(tmp_path / "c.npy.npz")
 
 
 @pytest.mark.parametrize(
@@ -236,7 +236,7 @@ def test_profiles_and_audits_may_have_a_byte_order_mark(tmp_path):
         assert profile.load(path).machine == "zwölf"
         phase = {"gossip_bytes": 1, "flops_in_flight_share": 0.5, "compute_in_flight_share": 0.5}
         path.write_text(json.dumps({"gossips": True, "phases": [phase]}), encoding=encoding)
-        assert plan.hidden(path) == 0.5
+        assert plan.overlap_share(path) == 0.5
     path.write_text(json.dumps(written, ensure_ascii=False), encoding="latin-1")
     with pytest.raises(ConfigError, match="is not UTF-8 text"):
         profile.load(path)
@@ -303,7 +303,7 @@ def test_a_tilde_is_the_home_folder(tmp_path, monkeypatch):
     for split in ("train", "test"):
         IDS.astype("<u2").tofile(f"{split}.bin")
     assert topologies.from_matrices("~/w.npy").n == 4
-    assert clock.measured("~/seconds.npy").tolist() == [1.0]
+    assert clock.read_gradient_times("~/seconds.npy").tolist() == [1.0]
     assert len(data.load("tokens", folder="~", vocabulary=500, context=9).train) == 22
     (tmp_path / "sources").mkdir()
     for number in range(30):

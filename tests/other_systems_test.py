@@ -46,7 +46,7 @@ def test_processes_divide_amd_gpus(variables, indices, names, amd_host, monkeypa
     own = gpus.view(variables)
     gpus.claim([own] * 2, process=1)
     assert values["jax_rocm_visible_devices"] == indices
-    assert gpus.claimed(own).visible == names
+    assert gpus.claimed_gpus(own).visible == names
 
 
 def test_amd_gpus_count_for_the_timeouts_and_the_cache(amd_host):
@@ -102,7 +102,7 @@ def test_a_library_that_loses_the_overlap_is_named(backend, driver, order, cause
 
 def test_the_gh200_has_the_peak_of_the_h100_and_its_own_memory():
     assert flops.peak("NVIDIA GH200 480GB", "bfloat16") == 989e12
-    chip = targets.described("cuda:gh200:2x4").chip
+    chip = targets.describe_target("cuda:gh200:2x4").chip
     assert (chip.flops, chip.memory // 2**30) == (989e12, 94)
 
 

@@ -28,7 +28,7 @@ from experiments.study import (
     read_lines,
     report,
 )
-from jaxdec.engines.simulator.timing import timed
+from jaxdec.engines.simulator.timing import simulate_timing
 from jaxdec.loop.run_context import keep_compiled
 from jaxdec.studies.outcome import RATE
 from jaxdec.studies.tuning import MethodResult
@@ -320,7 +320,7 @@ def plot() -> Figure:
 
 def main() -> None:
     keep_compiled()
-    do([*slow_cases().values(), *speed_cases().values()], get_config, timed)
+    do([*slow_cases().values(), *speed_cases().values()], get_config, simulate_timing)
     training.run_by(lambda added: do(added, trained_config, train))
     report(HERE, tables())
     plot().savefig(HERE / "time.png", dpi=130)

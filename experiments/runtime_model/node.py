@@ -19,7 +19,7 @@ from jaxdec.loop.run_context import keep_compiled
 from jaxdec.planning.runtime.host import HostStepTimer
 from jaxdec.planning.runtime.profile import Profile
 from jaxdec.run.build import build
-from jaxdec.tools.calibrate import of_processes
+from jaxdec.tools.calibrate import measure_with_mpi
 
 HERE = pathlib.Path(__file__).parent
 FAST, CALIBRATED = 4000, 250  # Mbit/s during compilation and during calibration.
@@ -68,7 +68,7 @@ def calibrated(world: World, hosts: int) -> Profile:
     shape(world.rank, CALIBRATED, None)
     cell = Cell("calibration", hosts, "one-peer ring", CALIBRATED)
     config, draws = cell.config(), cell.draws(world.rank)
-    profile = of_processes(world, build(config), CALIBRATED * 1e6 / 8, draws.__getitem__)
+    profile = measure_with_mpi(world, build(config), CALIBRATED * 1e6 / 8, draws.__getitem__)
     return dataclasses.replace(profile, machine=f"{hosts} emulated hosts on 2 CPU cores")
 
 

@@ -153,4 +153,4 @@ def _adamw(
         optax.scale_by_learning_rate(learning_rate),
     )
     core = decentralize(inner, gossip, order, gossip_momentum=gossip_momentum)
-    return blocks.prepared(core, l2, clip_norm, decay)
+    return blocks.with_clipping_and_l2(core, l2, clip_norm, decay)

@@ -94,7 +94,9 @@ def allreduce(
             inner = optax.lamb(learning_rate, **given, weight_decay=weight_decay, mask=mask)
         case _:
             inner = optax.adamw(learning_rate, **given, weight_decay=weight_decay, mask=mask)
-    core = blocks.prepared(optax.with_extra_args_support(inner), coupled_decay, clip_norm, decay)
+    core = blocks.with_clipping_and_l2(
+        optax.with_extra_args_support(inner), coupled_decay, clip_norm, decay
+    )
     if delayed:  # The chain gives the optimizer's state the same names with and without delay.
         return delayed_allreduce(optax.chain(optax.identity(), core), gossip)
     return optax.with_extra_args_support(optax.chain(mean_gradients(gossip), core))

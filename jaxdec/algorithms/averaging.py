@@ -67,7 +67,7 @@ def mean_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
             f"jaxdec.Nodes cannot run an allreduce with wire_dtype={gossip.wire_dtype!r}; pass "
             "wire_dtype='int4' to Nodes"
         )
-    tx = _with_feedback(gossip) if gossip.few_bits == 4 else summed(gossip)
+    tx = _with_feedback(gossip) if gossip.few_bits == 4 else psum_gradients(gossip)
 
     def init_fn(params: optax.Params) -> optax.OptState:
         if blocks.inside_delay.value:
@@ -81,7 +81,7 @@ def mean_value(gossip: Gossip, value: jax.Array, weight: jax.Array | None) -> An
     """Returns the exact mean of a scalar over all nodes, with weights as in `mean_gradients`."""
 
     def mean(over: Gossip, x: Any, weight: jax.Array | None) -> Any:
-        return summed(over).update(x, optax.EmptyState(), weight=weight)[0]
+        return psum_gradients(over).update(x, optax.EmptyState(), weight=weight)[0]
 
     def on_device(spare: Any, weight: jax.Array | None, values: list[jax.Array]) -> tuple[Any]:
         return (mean(Gossip(gossip.topology, explicit_phase=True), values, weight),)
@@ -122,7 +122,7 @@ def _check_all_take_part(gossip: Gossip) -> None:
         axis_size(axis)
 
 
-def summed(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
+def psum_gradients(gossip: Gossip) -> optax.GradientTransformationExtraArgs:
     """Returns `mean_gradients` as one `psum`, which is exact unless the format is "bfloat16"."""
 
     def total(x: jax.Array) -> jax.Array:

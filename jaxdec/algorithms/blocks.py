@@ -48,7 +48,7 @@ def decay_mask(decay: Decay) -> Callable[[PyTree], PyTree] | None:
     return lambda params: jax.tree.map(lambda x: jnp.ndim(x) >= 2, params)
 
 
-def prepared(
+def with_clipping_and_l2(
     core: optax.GradientTransformationExtraArgs,
     weight_decay: float,
     clip_norm: float | None,
@@ -78,7 +78,7 @@ class SteppedState(NamedTuple):
     inner: Any  # The algorithm's own state.
 
 
-def stepped(
+def transform_from_step(
     name: str,
     init_fn: Callable[[optax.Params], Any],
     step_fn: Callable[..., tuple[optax.Updates, Any]],

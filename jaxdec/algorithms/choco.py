@@ -113,5 +113,5 @@ def choco(
             state = send_changes(optax.apply_updates(params, step), state, phase, key)
         return step, state
 
-    core = blocks.stepped("choco", init_fn, step_fn, learning_rate, gossip=gossip)
-    return blocks.prepared(core, weight_decay, clip_norm, decay)
+    core = blocks.transform_from_step("choco", init_fn, step_fn, learning_rate, gossip=gossip)
+    return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)

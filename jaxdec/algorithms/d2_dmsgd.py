@@ -68,7 +68,7 @@ def d2_dmsgd(
     """
     core = _d2("d2_dmsgd", gossip, learning_rate, momentum, lazy=False)
     stability.check("d2_dmsgd", gossip, linear.d2, momentum)
-    return blocks.prepared(core, weight_decay, clip_norm, decay)
+    return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)
 
 
 def exact_diffusion(
@@ -111,7 +111,7 @@ def exact_diffusion(
     """
     core = _d2("exact_diffusion", gossip, learning_rate, momentum, lazy=True)
     stability.check("exact_diffusion", gossip, linear.exact_diffusion, momentum)
-    return blocks.prepared(core, weight_decay, clip_norm, decay)
+    return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)
 
 
 def _d2(
@@ -138,4 +138,4 @@ def _d2(
         step = blocks.add(step, blocks.scale(0.5, delta) if lazy else delta)
         return step, D2DmsgdState(new_momentum, blocks.add(step, descent))
 
-    return blocks.stepped(name, init_fn, step_fn, learning_rate, gossip=gossip)
+    return blocks.transform_from_step(name, init_fn, step_fn, learning_rate, gossip=gossip)

@@ -74,5 +74,5 @@ def da_dmsgd(
         delta = gossip(optax.apply_updates(params, step), phase, second)
         return blocks.add(step, delta), DaDmsgdState(mixed)
 
-    core = blocks.stepped("da_dmsgd", init_fn, step_fn, learning_rate, gossip=gossip)
-    return blocks.prepared(core, weight_decay, clip_norm, decay)
+    core = blocks.transform_from_step("da_dmsgd", init_fn, step_fn, learning_rate, gossip=gossip)
+    return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)

@@ -10,7 +10,7 @@ import optax
 from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import keywords
-from jaxdec.algorithms.averaging import FeedbackState, mean_gradients, summed
+from jaxdec.algorithms.averaging import FeedbackState, mean_gradients, psum_gradients
 from jaxdec.gossip import Gossip
 
 
@@ -37,7 +37,7 @@ def data_parallel(
     Returns:
       A transform with the state of `inner`, which in "int4" is part of a `DataParallelState`.
     """
-    tx, average = optax.with_extra_args_support(inner), summed(gossip)
+    tx, average = optax.with_extra_args_support(inner), psum_gradients(gossip)
     rounded = mean_gradients(gossip) if gossip.few_bits == 4 else None
 
     def init_fn(params: optax.Params) -> optax.OptState:

@@ -126,7 +126,7 @@ def decentlam(
     def first(params: optax.Params) -> DecentlamState | RescaledState:
         return state_type(optax.tree.zeros_like(params))
 
-    stepped = blocks.stepped("decentlam", first, step_fn, learning_rate, gossip=gossip)
+    stepped = blocks.transform_from_step("decentlam", first, step_fn, learning_rate, gossip=gossip)
 
     def init_fn(params: optax.Params) -> optax.OptState:
         return mixer.wrap(stepped.init(params), mixer.init(params))
@@ -145,7 +145,7 @@ def decentlam(
         core = optax.with_extra_args_support(
             optax.chain(optax.scale_by_trust_ratio(trust_coefficient=0.001), core)
         )
-    return blocks.prepared(core, weight_decay, clip_norm, decay)
+    return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)
 
 
 def _per_rate(x: jax.Array, rate: float | jax.Array) -> jax.Array:

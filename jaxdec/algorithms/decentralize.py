@@ -74,10 +74,10 @@ def decentralize(
             f"gossip_momentum={gossip_momentum} cannot be combined with order='atc'; use "
             "order='awc', or set it to None"
         )
-    return combined(inner, Mixer(gossip, gossip_momentum), order)
+    return decentralize_with_mixer(inner, Mixer(gossip, gossip_momentum), order)
 
 
-def combined(
+def decentralize_with_mixer(
     inner: optax.GradientTransformation, mixer: Mixer, order: blocks.Order
 ) -> optax.GradientTransformationExtraArgs:
     """Implements `decentralize`, with a mixer for the parameters."""
@@ -168,7 +168,7 @@ def dsgd(
       [1. 1.]
     """
     core = decentralize(optax.sgd(learning_rate), gossip, order)
-    return blocks.prepared(core, weight_decay, clip_norm, decay)
+    return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)
 
 
 def dmsgd(
@@ -212,7 +212,7 @@ def dmsgd(
     """
     blocks.check_momentum(momentum=momentum)
     core = decentralize(optax.sgd(learning_rate, momentum), gossip, "atc")
-    return blocks.prepared(core, weight_decay, clip_norm, decay)
+    return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)
 
 
 def awc_dmsgd(
@@ -255,4 +255,4 @@ def awc_dmsgd(
     """
     blocks.check_momentum(momentum=momentum)
     core = decentralize(optax.sgd(learning_rate, momentum), gossip, "awc")
-    return blocks.prepared(core, weight_decay, clip_norm, decay)
+    return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)

@@ -82,5 +82,7 @@ def deep_squeeze(
         step = blocks.add(step, blocks.scale(consensus_rate, mixing))
         return step, DeepSqueezeState(blocks.subtract(value, c))
 
-    core = blocks.stepped("deep_squeeze", init_fn, step_fn, learning_rate, gossip=gossip)
-    return blocks.prepared(core, weight_decay, clip_norm, decay)
+    core = blocks.transform_from_step(
+        "deep_squeeze", init_fn, step_fn, learning_rate, gossip=gossip
+    )
+    return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)

@@ -99,5 +99,5 @@ def dsgd_ac(
         step = blocks.subtract(delta, blocks.scale(rate, blocks.gradient_barrier(buffer)))
         return step, AdaptiveConsensusState(buffer, optax.safe_increment(state.steps), peak)
 
-    core = blocks.stepped("dsgd_ac", init_fn, step_fn, learning_rate, gossip=gossip)
-    return blocks.prepared(core, weight_decay, clip_norm, decay)
+    core = blocks.transform_from_step("dsgd_ac", init_fn, step_fn, learning_rate, gossip=gossip)
+    return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)

@@ -75,5 +75,7 @@ def gradient_tracking(
         delta = gossip(optax.apply_updates(params, step), phase, second)
         return blocks.add(step, delta), GradientTrackingState(tracker, updates)
 
-    core = blocks.stepped("gradient_tracking", init_fn, step_fn, learning_rate, gossip=gossip)
-    return blocks.prepared(core, weight_decay, clip_norm, decay)
+    core = blocks.transform_from_step(
+        "gradient_tracking", init_fn, step_fn, learning_rate, gossip=gossip
+    )
+    return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)

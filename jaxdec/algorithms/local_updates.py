@@ -266,7 +266,8 @@ class LocalSteps:
                 # The schedule is periodic, but in the first period nothing has been sent yet.
                 unchanged = optax.tree.zeros_like(old.anchor), old
                 result = optax.tree.where(state.steps >= delay, result, unchanged)
-            return _add_fragment(updates, result[0]), result[1]
+            change, fragment = result
+            return _add_fragment(updates, change), fragment
 
         fragments = list(state.fragments)
         for i, offset in enumerate(self.schedule.offsets):

@@ -79,5 +79,7 @@ def momentum_tracking(
         correction = blocks.add(state.correction, gossip(direction, phase, second))
         return step, MomentumTrackingState(buffer, correction)
 
-    core = blocks.stepped("momentum_tracking", init_fn, step_fn, learning_rate, gossip=gossip)
-    return blocks.prepared(core, weight_decay, clip_norm, decay)
+    core = blocks.transform_from_step(
+        "momentum_tracking", init_fn, step_fn, learning_rate, gossip=gossip
+    )
+    return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)

@@ -79,7 +79,7 @@ def muon(
     adam = _adam(learning_rate, weight_decay, decay)
     choice = Choice(None, matrix_axes)
     inner = _partition(choice, adam, learning_rate, momentum, weight_decay, dtype)
-    return blocks.prepared(decentralize(inner, gossip, order), 0.0, clip_norm)
+    return blocks.with_clipping_and_l2(decentralize(inner, gossip, order), 0.0, clip_norm)
 
 
 def muon_adamw(
@@ -177,7 +177,7 @@ def muon_adamw(
         return jax.tree.unflatten(structure, map(scale, matrices.names(updates), leaves)), state
 
     scaled = optax.GradientTransformation(inner.init, update_fn)
-    return blocks.prepared(decentralize(scaled, gossip, order), 0.0, clip_norm)
+    return blocks.with_clipping_and_l2(decentralize(scaled, gossip, order), 0.0, clip_norm)
 
 
 class Chosen(NamedTuple):
@@ -321,7 +321,7 @@ def _orthogonalized_momentum(
             momentum,
             1,
         )
-        each = functools.partial(_orthogonalized, coefficients=state.ns_coeffs, dtype=dtype)
+        each = functools.partial(_orthogonalize, coefficients=state.ns_coeffs, dtype=dtype)
         return _map(each, ahead, layouts), state._replace(count=count, mu=mu)
 
     return optax.GradientTransformation(optax.contrib.scale_by_muon().init, update_fn)
@@ -337,7 +337,7 @@ def _scaled(x: jax.Array, layout: str) -> jax.Array:
     return _RMS * math.sqrt(max(_sizes(x, layout)[1:])) * x
 
 
-def _orthogonalized(
+def _orthogonalize(
     x: jax.Array, layout: str, coefficients: jax.Array, dtype: str | None
 ) -> jax.Array:
     order = sorted(range(x.ndim), key=lambda axis: "sio".index(layout[axis]))

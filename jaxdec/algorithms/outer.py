@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdec.algorithms import blocks, linear, stability
-from jaxdec.algorithms.decentralize import combined
+from jaxdec.algorithms.decentralize import decentralize_with_mixer
 from jaxdec.algorithms.table import AlgorithmSpec
 from jaxdec.gossip import Gossip, packing, sparse
 from jaxdec.gossip.buffers import Mixer
@@ -55,7 +55,7 @@ def nesterov(
     blocks.check_momentum(momentum=momentum)
     _check_rate(gossip, learning_rate, momentum)
     sgd = optax.sgd(learning_rate, momentum, nesterov=True)
-    return combined(sgd, Mixer(gossip, plain=True), "atc")
+    return decentralize_with_mixer(sgd, Mixer(gossip, plain=True), "atc")
 
 
 class RoundingState(NamedTuple):
@@ -219,7 +219,7 @@ def sparseloco(
         step = codec.add(optax.tree.zeros_like(gradient), gossip.gathered(message), -rate)
         return step, SparseLocoState(unsent)
 
-    return blocks.stepped("sparseloco", init_fn, step_fn, learning_rate, gossip=gossip)
+    return blocks.transform_from_step("sparseloco", init_fn, step_fn, learning_rate, gossip=gossip)
 
 
 def local_sgd(
@@ -244,7 +244,7 @@ def local_sgd(
       >>> tx = jaxdec.algorithms.local_steps(optax.adamw(1e-3), outer, every=30)
     """
     _check_rate(gossip, learning_rate, 0.0)
-    return combined(optax.sgd(learning_rate), Mixer(gossip, plain=True), "atc")
+    return decentralize_with_mixer(optax.sgd(learning_rate), Mixer(gossip, plain=True), "atc")
 
 
 def fedavg(
@@ -320,7 +320,9 @@ def noloco(
         velocity = blocks.add(blocks.scale(momentum, velocity), step)
         return velocity, velocity
 
-    return blocks.stepped("noloco", optax.tree.zeros_like, step_fn, learning_rate, gossip=gossip)
+    return blocks.transform_from_step(
+        "noloco", optax.tree.zeros_like, step_fn, learning_rate, gossip=gossip
+    )
 
 
 def gasloc(
@@ -370,7 +372,7 @@ def gasloc(
     def init_fn(params: optax.Params) -> optax.Params:
         return jax.tree.map(jnp.array, params)
 
-    return blocks.stepped("gasloc", init_fn, step_fn, learning_rate, gossip=gossip)
+    return blocks.transform_from_step("gasloc", init_fn, step_fn, learning_rate, gossip=gossip)
 
 
 TABLE = {

@@ -87,7 +87,7 @@ def push_sum(
                 "them, as schedule_free does; use another optimizer, or a doubly stochastic graph"
             )
         step, inner_state = inner_.update(updates, inner_state, params, **extra)
-        updates, weight = blocks.keep_overflow(pushed, gossip)(
+        updates, weight = blocks.keep_overflow(push_sum_step, gossip)(
             step, weight, params, gossip, phase, key
         )
         return updates, PushSumState(inner_state, weight)
@@ -95,7 +95,7 @@ def push_sum(
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
 
-def pushed(
+def push_sum_step(
     step: optax.Updates,
     weight: jax.Array,
     params: optax.Params,

@@ -83,5 +83,5 @@ def qg_dmsgd(
 
         return step, QgDmsgdState(jax.tree.map(follow, state.momentum, step))
 
-    core = blocks.stepped("qg_dmsgd", init_fn, step_fn, learning_rate, gossip=gossip)
-    return blocks.prepared(core, weight_decay, clip_norm, decay)
+    core = blocks.transform_from_step("qg_dmsgd", init_fn, step_fn, learning_rate, gossip=gossip)
+    return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)

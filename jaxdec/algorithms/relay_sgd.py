@@ -110,8 +110,8 @@ def relay_sgd(
         received = tuple(map(relay, sources, send_weights))
         return blocks.add(step, *pull(own, received, mean_weights)), RelayState(buffer, received)
 
-    core = blocks.stepped("relay_sgd", init_fn, step_fn, learning_rate, gossip=gossip)
-    return blocks.prepared(core, weight_decay, clip_norm, decay)
+    core = blocks.transform_from_step("relay_sgd", init_fn, step_fn, learning_rate, gossip=gossip)
+    return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)
 
 
 def _weights(topology: Topology) -> tuple[np.ndarray, np.ndarray]:

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdec.algorithms import blocks
-from jaxdec.algorithms.push_sum import check, pushed
+from jaxdec.algorithms.push_sum import check, push_sum_step
 from jaxdec.gossip import Gossip
 
 
@@ -75,8 +75,8 @@ def sgp(
     ) -> tuple[optax.Updates, SgpState]:
         buffer = blocks.add(blocks.scale(momentum, state.momentum), updates)
         step = blocks.scale(-rate, buffer)
-        updates, weight = pushed(step, state.push_weight, params, gossip, phase, key)
+        updates, weight = push_sum_step(step, state.push_weight, params, gossip, phase, key)
         return updates, SgpState(buffer, weight)
 
-    core = blocks.stepped("sgp", init_fn, step_fn, learning_rate, gossip=gossip)
-    return blocks.prepared(core, weight_decay, clip_norm, decay)
+    core = blocks.transform_from_step("sgp", init_fn, step_fn, learning_rate, gossip=gossip)
+    return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)

@@ -108,5 +108,5 @@ def slowmo(
         )
         return step, SlowmoState(fast, slow_momentum_, anchor)
 
-    core = blocks.stepped("slowmo", init_fn, step_fn, learning_rate, gossip=gossip)
-    return blocks.prepared(core, weight_decay, clip_norm, decay)
+    core = blocks.transform_from_step("slowmo", init_fn, step_fn, learning_rate, gossip=gossip)
+    return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)

@@ -28,7 +28,7 @@ def is_open(config: ConfigDict) -> bool:
     return isinstance(config.get("local_steps"), Automatic)
 
 
-def settled(config: ConfigDict) -> ConfigDict:
+def resolve_automatic(config: ConfigDict) -> ConfigDict:
     """Returns a config that names its graph, and has numbers for "auto" that need no measuring.
 
     Raises:
@@ -38,7 +38,7 @@ def settled(config: ConfigDict) -> ConfigDict:
       >>> import jaxdec
       >>> config = jaxdec.default_config()
       >>> config.local_steps, config.steps, config.outer.name = "auto", 200, "diloco"
-      >>> settled(config).local_steps, settled(config).outer.learning_rate
+      >>> resolve_automatic(config).local_steps, resolve_automatic(config).outer.learning_rate
       (10, 1.0)
     """
     config = factories.with_graph(config)

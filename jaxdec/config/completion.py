@@ -14,7 +14,7 @@ from jaxdec.errors import ConfigError
 _FIELDS = frozenset(name for name, (default, _) in FIELDS.items() if default is not ConfigDict)
 
 
-def completed(config: ConfigDict) -> ConfigDict:
+def complete_config(config: ConfigDict) -> ConfigDict:
     """Returns a config that the user has handed over, with all that it leaves open filled in.
 
     Missing fields get their defaults, a recipe's warm-up fits the run, and `task.source` is read.
@@ -23,7 +23,7 @@ def completed(config: ConfigDict) -> ConfigDict:
       ConfigError: The config has a single value in place of a group, or its task file is missing.
 
     Examples:
-      >>> completed(ConfigDict({"topology": {"name": "ring"}})).topology.lazy
+      >>> complete_config(ConfigDict({"topology": {"name": "ring"}})).topology.lazy
       False
     """
     missing = _FIELDS - flat(config).keys()
@@ -53,7 +53,7 @@ def _fill(config: ConfigDict, defaults: ConfigDict) -> None:
             _fill(config[name], default)
 
 
-def changed(config: ConfigDict, **fields: Any) -> ConfigDict:
+def with_overrides(config: ConfigDict, **fields: Any) -> ConfigDict:
     """Returns a copy with other values. Fields that were linked to these keep theirs."""
     config = config.copy_and_resolve_references()
     with config.ignore_type():  # The value "auto" of `local_steps` has a type of its own.

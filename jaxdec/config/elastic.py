@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 
 
 def fit_to_job(config: ConfigDict, processes: Processes) -> ConfigDict:
-    """Like `resized`, but the first process warns if the batch size has to change."""
-    fitted = resized(config, processes)
+    """Like `resize_to_job`, but the first process warns if the batch size has to change."""
+    fitted = resize_to_job(config, processes)
     _warn_of_batch(config, fitted, processes)
     return fitted
 
 
-def resized(config: ConfigDict, processes: Processes) -> ConfigDict:
+def resize_to_job(config: ConfigDict, processes: Processes) -> ConfigDict:
     """Returns the config with `nodes` set to fit the job's processes or devices.
 
     The config is unchanged if `config.elastic` is false, or if all nodes are simulated on one
@@ -43,7 +43,7 @@ def build_for_job(config: ConfigDict, processes: Processes, build: Callable[...,
     a model with batch statistics keep their `accumulate`, because they would learn something else.
     """
     job_file.check_hosts(elastic=config.elastic)
-    plain = resized(config, processes)
+    plain = resize_to_job(config, processes)
     if not splits_batches(config, plain.nodes):
         _warn_of_batch(config, plain, processes)
         _warn_of_larger_microbatches(config, plain, processes)

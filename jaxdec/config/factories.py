@@ -22,7 +22,7 @@ from jaxdec import algorithms, data, errors, limits, models
 from jaxdec import topology as topologies
 from jaxdec._arrays import tree_bytes
 from jaxdec.config import random_graphs, stable_graphs, task
-from jaxdec.config.completion import changed
+from jaxdec.config.completion import with_overrides
 from jaxdec.config.defaults import USUAL_GRAPH
 from jaxdec.data import synthetic
 from jaxdec.data.chats import conversations, packing
@@ -89,14 +89,16 @@ def with_graph(config: ConfigDict) -> ConfigDict:
     """
     if config.topology.name is not None:
         return config
-    usual = changed(config, topology={"name": USUAL_GRAPH})
+    usual = with_overrides(config, topology={"name": USUAL_GRAPH})
     if config.topology.symmetric is not None or config.nodes == 1:
         return usual
     if config.local_steps is not None and config.outer.name in algorithms.outer.NEED_COMPLETE:
-        return changed(config, topology={"name": "complete"})
+        return with_overrides(config, topology={"name": "complete"})
     if config.elastic or not _obstacle(usual):
         return usual
-    others = (changed(config, topology=fields) for fields in stable_graphs.for_unnamed(config))
+    others = (
+        with_overrides(config, topology=fields) for fields in stable_graphs.for_unnamed(config)
+    )
     return next(itertools.filterfalse(_obstacle, others), usual)
 
 
@@ -231,7 +233,7 @@ def _inverse_sqrt(peak: float, warmup: int, count: Any) -> Any:
 
 @functools.lru_cache(maxsize=2)  # The runs of a sweep share their dataset.
 def _load(name: str, data_dir: str | None, is_synthetic: bool, **fields: Any) -> data.Dataset:
-    with synthetic.replacing(is_synthetic):
+    with synthetic.replace_datasets(is_synthetic):
         return data.load(name, data_dir, **fields)
 
 

@@ -45,7 +45,7 @@ def allow(config_file: str | os.PathLike[str]) -> None:
 def check_folders(config_file: str, source: str) -> None:
     """Refuses a config that imports the user's module of another folder in place of its own."""
     folder = _folder(config_file)
-    for name in sorted(_imported(source, folder)):
+    for name in sorted(_imported_modules(source, folder)):
         if (found := _found_in(name)) in (None, folder):
             continue
         is_hidden = os.path.isfile(f"{folder}/{name}.py")
@@ -83,7 +83,7 @@ def _is_installed(name: str, folder: str) -> bool:
     return is_library or os.path.basename(folder) in ("site-packages", "dist-packages")
 
 
-def _imported(source: str, folder: str) -> set[str]:
+def _imported_modules(source: str, folder: str) -> set[str]:
     """Returns the top-level modules that a file imports, also through the files in `folder`."""
     names, sources = set[str](), list[str | bytes]([source])
     while sources:

@@ -14,10 +14,10 @@ Reads = set[tuple[str, str]]  # The last part of each field's name, and the `rep
 
 
 @contextlib.contextmanager
-def of_all_configs() -> Iterator[Reads]:
+def track_reads() -> Iterator[Reads]:
     """Yields a set that collects the reads of any config, such as one that a user's code creates.
 
-    >>> with of_all_configs() as found:
+    >>> with track_reads() as found:
     ...     rate = ConfigDict({"rate": 0.1, "size": 2}).rate
     >>> found
     {('rate', '0.1')}

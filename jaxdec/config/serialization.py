@@ -27,7 +27,7 @@ import jaxdec
 from jaxdec import storage
 from jaxdec.config import factories, task
 from jaxdec.config.defaults import default_config
-from jaxdec.config.saved_fields import RECORD, default_fields, dotted
+from jaxdec.config.saved_fields import RECORD, by_dotted_name, default_fields
 from jaxdec.data import NAMES, prepared, record_files
 from jaxdec.data.chats import conversations
 from jaxdec.data.parallel_text import trans_de_en, wmt14, wmt14_en_fr
@@ -64,8 +64,8 @@ def to_json(config: ConfigDict) -> Fields:
       OSError: A file that the config refers to cannot be read.
     """
     fields = _as_json(config)
-    own = sorted(dotted(fields).keys() - default_fields().keys())
-    values = dotted(config.to_dict())
+    own = sorted(by_dotted_name(fields).keys() - default_fields().keys())
+    values = by_dotted_name(config.to_dict())
     tuples = [name for name in own if isinstance(values.get(name), tuple)]
     record = {"format": FORMAT, "version": jaxdec.__version__, "own_fields": own, "tuples": tuples}
     if config.task.file not in (None, task.OBJECTS):
@@ -89,7 +89,7 @@ def to_config(saved: Fields, folder: storage.Path | None = None) -> ConfigDict:
       (8, 4)
     """
     tuples = {*default_fields(), *saved.get(RECORD, {}).get("tuples", ())}
-    fields = dotted(read(saved, folder))
+    fields = by_dotted_name(read(saved, folder))
     fields |= {name: _as_tuples(fields[name]) for name in tuples & fields.keys()}
     if os.path.isfile(path := saved.get(RECORD, {}).get("task_file", "")):
         fields["task.file"] = path  # Otherwise the project has moved, and a relative path may work.
@@ -103,7 +103,7 @@ def _as_tuples(value: Any) -> Any:
     return tuple(map(_as_tuples, value)) if isinstance(value, list) else value
 
 
-def updated(saved: Fields, changes: Fields) -> Fields:
+def with_changes(saved: Fields, changes: Fields) -> Fields:
     """Returns a config.json with new values for some of jaxdec's fields, given by dotted name."""
     saved = copy.deepcopy(saved)
     for name in changes.keys() - migration.taken(saved):  # The user's own fields stay.
@@ -157,13 +157,13 @@ def read(saved: Fields, folder: storage.Path | None = None) -> Fields:
 
 def fields_of(config: ConfigDict) -> Fields:
     """Returns a config as a nested dict of JSON values, for comparison with a saved config."""
-    fields = dotted(_as_json(config))
+    fields = by_dotted_name(_as_json(config))
     return unflatten_dict(default_fields() | fields | _UNSET, sep=".")
 
 
 def identity(config: ConfigDict) -> Fields:
     """Returns the config fields that identify a run, in a form that an upgrade does not change."""
-    fields = dotted(_as_json(config)) | _UNSET
+    fields = by_dotted_name(_as_json(config)) | _UNSET
     own = {name: fields.pop(f"task.{name}") for name in ("file", "source")}
     fields["task.file"] = task.label(own)
     return unflatten_dict(migration.without_later_fields(fields, config), sep=".")

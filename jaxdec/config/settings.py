@@ -14,7 +14,7 @@ from jaxdec import algorithms, data, errors
 from jaxdec.algorithms import scaling
 from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.config import automatic, factories, random_graphs, task
-from jaxdec.config.completion import completed, frozen
+from jaxdec.config.completion import complete_config, frozen
 from jaxdec.data import ranges
 from jaxdec.data.sources import UserData
 from jaxdec.distributed import engine_table
@@ -361,7 +361,7 @@ def resolve(
     Raises:
       ConfigError: The topology or the mesh sizes are invalid.
     """
-    config = completed(config)
+    config = complete_config(config)
     config = factories.with_graph(config)
     if callable(topology):
         return _with_function(resolve(config, None, loss_weights), topology)
@@ -370,7 +370,7 @@ def resolve(
     mesh, algorithm, workers = resolve_mesh(config), config.algorithm, config.asynchronous
     open_config = config if automatic.is_open(config) else None
     with factories.as_config_error():
-        config = frozen(automatic.settled(config))
+        config = frozen(automatic.resolve_automatic(config))
         schedule = factories.make_schedule(config)
         every, outer = config.local_steps, config.outer
         sync = None if every is None else SyncSchedule(every, outer.delay, outer.fragments)

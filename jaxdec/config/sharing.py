@@ -16,7 +16,7 @@ def is_possible(settings: Settings, devices: int) -> bool:
     return is_multiple and settings.traits.is_one_program and settings.mesh.devices_per_node == 1
 
 
-def divided(settings: Settings, devices: int) -> Settings:
+def divide_among_devices(settings: Settings, devices: int) -> Settings:
     """Returns the settings with the nodes divided among `devices`.
 
     As in a simulation, a hierarchical graph keeps its mixing matrices but gets no axis "local".

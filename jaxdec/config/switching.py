@@ -45,7 +45,7 @@ def keep_optimizer(config: ConfigDict, before: Mapping[str, Any], given: Collect
         now.lars = None
 
 
-def registered(group: str) -> set[str]:
+def registered_names(group: str) -> set[str]:
     """Returns the names that the user has registered for a config group, such as "topology"."""
     module = {"algorithm": table, "outer": table, "topology": topology}.get(group)
     return module.NAMES.keys() - module.BUILTIN if module else set()

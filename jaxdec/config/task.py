@@ -190,7 +190,7 @@ def load(config: ConfigDict, watch: Callable[[ConfigDict], None] = lambda _: Non
         )
     watch(given := _as_written(config))
     try:
-        with synthetic.replacing(config.data.synthetic):
+        with synthetic.replace_datasets(config.data.synthetic):
             found = make(given)
     except ConfigError:
         raise

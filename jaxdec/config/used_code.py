@@ -68,7 +68,7 @@ def label(fields: Mapping[str, Any]) -> str | None:
     return file if used is None else f"{pathlib.Path(file or 'config.py').name} ({used})"
 
 
-def registered(fields: Mapping[str, Any]) -> set[str]:
+def registered_in_config(fields: Mapping[str, Any]) -> set[str]:
     """Returns the names of the algorithms and graphs of a config that are not built in."""
     # An algorithm may be registered under the name of an outer optimizer, such as "nesterov".
     methods = {fields["algorithm"]["name"]} | ({fields["outer"]["name"]} - {*outer.NAMES})
@@ -78,7 +78,7 @@ def registered(fields: Mapping[str, Any]) -> set[str]:
 
 
 def _roots(fields: Mapping[str, Any]) -> set[str]:
-    names = registered(fields) | ({fields["topology"]["name"]} & topology.REPLACEABLE)
+    names = registered_in_config(fields) | ({fields["topology"]["name"]} & topology.REPLACEABLE)
     task = {"task"} if fields["task"]["file"] else set()
     return {repr(name) for name in names} | task | _held_classes(fields)
 

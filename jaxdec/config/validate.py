@@ -19,7 +19,7 @@ from ml_collections import ConfigDict
 from jaxdec import algorithms, errors, limits, models
 from jaxdec.algorithms import outer_rates
 from jaxdec.config import communication, factories, random_graphs, sharing, spanning, stable_graphs
-from jaxdec.config.completion import completed
+from jaxdec.config.completion import complete_config
 from jaxdec.config.defaults import FIELDS, default_config
 from jaxdec.config.settings import (
     BuiltinData,
@@ -159,7 +159,7 @@ def validate(
     Raises:
       ConfigError: The config is invalid.
     """
-    repeat_registrations(config := completed(config))
+    repeat_registrations(config := complete_config(config))
     _check_fields(config)
     if config.topology.name == factories.FUNCTION and graphs is None:
         raise ConfigError(
@@ -177,7 +177,7 @@ def validate(
     _check_mesh(config, settings)
     count = jax.device_count() if devices is None else len(devices)
     if settings.lift == "mesh" and sharing.is_possible(settings, count):
-        settings = sharing.divided(settings, count)
+        settings = sharing.divide_among_devices(settings, count)
     _check_devices(config, settings, count, abstract)
     with factories.as_config_error():
         _ = settings.phases  # Refuses a number of local steps that is too large to compile.

@@ -10,7 +10,7 @@ from ml_collections import ConfigDict
 from jaxdec import algorithms
 from jaxdec.algorithms import scaling, table
 from jaxdec.config import communication, validate
-from jaxdec.config.completion import changed
+from jaxdec.config.completion import with_overrides
 from jaxdec.config.defaults import default_config
 from jaxdec.config.settings import resolve
 from jaxdec.data import partition
@@ -22,16 +22,18 @@ _COMMON = ("learning_rate", "weight_decay", "l2", "decay", "clip_norm")
 GOSSIP_MOMENTUM = 0.95
 
 
-def resized(config: ConfigDict, nodes: int) -> ConfigDict:
+def with_node_count(config: ConfigDict, nodes: int) -> ConfigDict:
     """Returns the config for another number of nodes, with the same batch for each."""
     batch_size = config.batch_size // config.nodes * nodes
     sizes = {"nodes": nodes, "batch_size": batch_size, "node_microbatches": None}
-    return changed(config, **sizes, scored_nodes=None, mesh={"node": None})
+    return with_overrides(config, **sizes, scored_nodes=None, mesh={"node": None})
 
 
-def merged(config: ConfigDict, count: int) -> ConfigDict:
+def with_merged_nodes(config: ConfigDict, count: int) -> ConfigDict:
     """Returns a synchronous config in which the devices of `count` nodes form one node."""
-    config = changed(config, nodes=config.nodes // count, node_microbatches=None, scored_nodes=None)
+    config = with_overrides(
+        config, nodes=config.nodes // count, node_microbatches=None, scored_nodes=None
+    )
     config.mesh.data *= count
     config.eval_batch = config.eval_batch and config.eval_batch * count
     if not engine_table.row(config.engine).is_synchronous:
@@ -41,17 +43,17 @@ def merged(config: ConfigDict, count: int) -> ConfigDict:
 
 def on_graph(config: ConfigDict, **topology: Any) -> ConfigDict:
     """Returns the config with these fields of `topology`, and the defaults for its others."""
-    return changed(config, topology=default_config().topology.to_dict() | topology)
+    return with_overrides(config, topology=default_config().topology.to_dict() | topology)
 
 
 def without_local_steps(config: ConfigDict) -> ConfigDict:
     """Returns the config with an exchange at every step."""
-    return changed(config, local_steps=None, outer=default_config().outer.to_dict())
+    return with_overrides(config, local_steps=None, outer=default_config().outer.to_dict())
 
 
 def with_allreduce(config: ConfigDict, wire_dtype: str = "bfloat16") -> ConfigDict:
     """Returns the config with an all-reduce, and the most similar optimizer that it offers."""
-    config = changed(without_local_steps(config), wire_dtype=wire_dtype, participation=1.0)
+    config = with_overrides(without_local_steps(config), wire_dtype=wire_dtype, participation=1.0)
     config.gossip_momentum = config.algorithm.delayed = None
     if not engine_table.row(config.engine).is_synchronous:
         config.engine = engine_table.DEFAULT
@@ -66,14 +68,14 @@ def with_allreduce(config: ConfigDict, wire_dtype: str = "bfloat16") -> ConfigDi
     if wire_dtype == "bfloat16" and is_one_program and config.mesh.data > 1:
         # One all-reduce over all devices overlaps better than two in a row.
         mesh = {"node": None, "local": 1, "data": 1}
-        config = changed(config, nodes=config.nodes * config.mesh.data, mesh=mesh)
+        config = with_overrides(config, nodes=config.nodes * config.mesh.data, mesh=mesh)
         return on_graph(config, name="complete")
     return config
 
 
 def with_delay(config: ConfigDict) -> ConfigDict:
     """Returns the config with the delayed all-reduce in int4."""
-    return changed(with_allreduce(config, "int4"), algorithm={"delayed": True})
+    return with_overrides(with_allreduce(config, "int4"), algorithm={"delayed": True})
 
 
 def _counterpart(config: ConfigDict) -> dict[str, Any] | None:
@@ -90,18 +92,20 @@ def _substitute(config: ConfigDict) -> dict[str, Any]:
 def with_gossip(config: ConfigDict) -> ConfigDict:
     """Returns the config, or the most similar synchronous gossip if it uses another method."""
     if config.local_steps is None and not engine_table.row(config.engine).is_synchronous:
-        config = changed(config, engine=engine_table.DEFAULT)
+        config = with_overrides(config, engine=engine_table.DEFAULT)
     if config.algorithm.name != "allreduce":
         return config
     algorithm = {"name": "decentralized_adamw", "optimizer": None, "delayed": None}
     if config.algorithm.optimizer not in ("adamw", "lamb"):
         algorithm.update(name="awc_dmsgd", l2=None)
-    return with_one_peer(changed(config, algorithm=algorithm, wire_dtype="bfloat16"))
+    return with_one_peer(with_overrides(config, algorithm=algorithm, wire_dtype="bfloat16"))
 
 
 def with_one_peer(config: ConfigDict) -> ConfigDict:
     """Returns the config on the graph whose cost in tokens was measured."""
-    return on_graph(changed(config, mesh={"node": None, "local": 1}), name="one_peer_exponential")
+    return on_graph(
+        with_overrides(config, mesh={"node": None, "local": 1}), name="one_peer_exponential"
+    )
 
 
 def suits_scaling(config: ConfigDict) -> bool:
@@ -116,27 +120,27 @@ def with_scaling(config: ConfigDict) -> ConfigDict:
     if not suits_scaling(config):
         return config
     algorithm = {"name": "decentralized_adamw", "window": None, "scale_to_nodes": True}
-    scaled = changed(config, algorithm=algorithm)
-    both = changed(scaled, gossip_momentum=config.gossip_momentum or GOSSIP_MOMENTUM)
-    settings = resolve(changed(both, lift="mesh"))
+    scaled = with_overrides(config, algorithm=algorithm)
+    both = with_overrides(scaled, gossip_momentum=config.gossip_momentum or GOSSIP_MOMENTUM)
+    settings = resolve(with_overrides(both, lift="mesh"))
     if not momentum.harms(settings.topology, both.gossip_momentum):
         with contextlib.suppress(ConfigError):
             validate.check_gossip_momentum(settings)
             return both
-    return changed(scaled, gossip_momentum=None)
+    return with_overrides(scaled, gossip_momentum=None)
 
 
 def in_fewer_bits(config: ConfigDict) -> Iterator[ConfigDict]:
     """Yields a config that gossips in bfloat16, and in int2 or else int4, where it accepts them."""
     for formats in (["bfloat16"], ["int2", "int4"]):
-        candidates = (changed(config, wire_dtype=each) for each in formats)
+        candidates = (with_overrides(config, wire_dtype=each) for each in formats)
         if (found := next(filter(_accepts_format, candidates), None)) is not None:
             yield found
 
 
 def _accepts_format(config: ConfigDict) -> bool:
     try:
-        settings = resolve(changed(config, lift="mesh"))
+        settings = resolve(with_overrides(config, lift="mesh"))
         if settings.has_references:
             validate.check_references(settings)
         settings.algorithm.make(communication.make_gossip(settings), settings.schedule)
@@ -145,9 +149,9 @@ def _accepts_format(config: ConfigDict) -> bool:
     return True
 
 
-def isolated(config: ConfigDict) -> ConfigDict:
+def without_edges(config: ConfigDict) -> ConfigDict:
     """Returns the config on a graph without edges. An algorithm's own global averages remain."""
-    config = changed(config, allow_unstable=True, mesh={"node": None, "local": 1})
+    config = with_overrides(config, allow_unstable=True, mesh={"node": None, "local": 1})
     if config.algorithm.name in algorithms.having(needs_tree=True):
         config.algorithm.name = "dmsgd"
     return on_graph(config, name="isolated")
@@ -155,7 +159,7 @@ def isolated(config: ConfigDict) -> ConfigDict:
 
 def only_computing(config: ConfigDict, nodes: int) -> ConfigDict:
     """Returns a config of `nodes` nodes that each compute as the config's do, but send nothing."""
-    config = isolated(without_local_steps(with_gossip(resized(config, nodes))))
+    config = without_edges(without_local_steps(with_gossip(with_node_count(config, nodes))))
     config.update(engine=engine_table.DEFAULT, lift="auto", elastic=False, participation=1.0)
     config.update(wire_dtype=None, wire_compression=False)
     return config
@@ -183,7 +187,7 @@ def caveat(config: ConfigDict, variant: ConfigDict) -> str | None:
 def flags(config: ConfigDict, variant: ConfigDict) -> tuple[str, ...]:
     """Returns the command-line flags that turn `config` into `variant`.
 
-    >>> flags(default_config(), changed(default_config(), wire_dtype="int2"))
+    >>> flags(default_config(), with_overrides(default_config(), wire_dtype="int2"))
     ('--config.wire_dtype=int2',)
     """
     old, new = (flatten_dict(each.to_dict(), sep=".") for each in (config, variant))

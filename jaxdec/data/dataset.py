@@ -562,5 +562,5 @@ def prefetched(
         if prefetch.is_parallel(plan.sources, budget):
             return prefetch.in_pieces(plan, budget)
         if not all(budget.shards) and getattr(plan.sources[0], "is_on_demand", False):
-            return prefetch.whole(plan, 0, budget)
-    return prefetch.whole(batches, start, budget)
+            return prefetch.prefetch_whole_batches(plan, 0, budget)
+    return prefetch.prefetch_whole_batches(batches, start, budget)

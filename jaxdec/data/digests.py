@@ -29,7 +29,7 @@ def digest(x: np.ndarray) -> Digest:
     random projections. Unlike a hash, these numbers can be compared with a tolerance, so rounding
     errors do not count as a change.
     """
-    x = indexed.sampled(x)
+    x = indexed.sample_rows(x)
     rows = max(1, _CHUNK // max(1, x[:1].size))
     chunks = (x[i : i + rows].ravel() for i in range(0, len(x), rows))
     if not jnp.issubdtype(x.dtype, jnp.inexact):
@@ -101,7 +101,7 @@ def describe(
     }
 
 
-def pooled(parts: Sequence[Description], *, in_order: bool) -> Description:
+def pool_summaries(parts: Sequence[Description], *, in_order: bool) -> Description:
     """Joins the summaries of several sources, whose own digests could reveal their few examples.
 
     With `in_order`, the result also depends on the order of the sources.
@@ -113,12 +113,14 @@ def pooled(parts: Sequence[Description], *, in_order: bool) -> Description:
     batches = [part["batches"] for part in filled if "batches" in part]
     return filled[0] | {
         "length": None if None in lengths else sum(lengths),
-        "digests": {k: joined([x["digests"][k] for x in filled], in_order=in_order) for k in names},
-        "batches": joined(batches, in_order=in_order) if batches else None,
+        "digests": {
+            k: join_digests([x["digests"][k] for x in filled], in_order=in_order) for k in names
+        },
+        "batches": join_digests(batches, in_order=in_order) if batches else None,
     }
 
 
-def joined(parts: Sequence[Digest], *, in_order: bool) -> Digest:
+def join_digests(parts: Sequence[Digest], *, in_order: bool) -> Digest:
     """Returns one digest for several. With `in_order`, it also depends on their order."""
     if hashes := [x for x in parts if isinstance(x, str)]:
         return hashlib.sha256("".join(hashes if in_order else sorted(hashes)).encode()).hexdigest()
@@ -156,7 +158,7 @@ def _digests(source: Any, memo: dict[Any, Any] | None) -> dict[str, Digest]:
     read twice, and the columns that differ are left out.
     """
     if isinstance(source, indexed.ArraySource):
-        return {name: _remembered(x, memo) for name, x in columns(source.tree).items()}
+        return {name: _cached_digest(x, memo) for name, x in columns(source.tree).items()}
     size = sum(x.nbytes for x in jax.tree.leaves(_first(source)))
     if isinstance(source, indexed.Indexed) and type(source.source) is list:
         stride = 1 + size * len(source) // indexed.SCANNED_BYTES
@@ -188,11 +190,11 @@ def _of_examples(batches: Sequence[Any]) -> str:
     return hashlib.sha256(b"".join(sorted(hashes))).hexdigest()
 
 
-def _remembered(x: np.ndarray, memo: dict[Any, Any] | None) -> Digest:
+def _cached_digest(x: np.ndarray, memo: dict[Any, Any] | None) -> Digest:
     """Like `digest`. Hashing an array is ten times faster than projecting it."""
     if memo is None:
         return digest(x)
-    key = x.shape, x.dtype, hashlib.sha256(indexed.sampled(x).tobytes()).digest()
+    key = x.shape, x.dtype, hashlib.sha256(indexed.sample_rows(x).tobytes()).digest()
     if key not in memo:
         memo[key] = digest(x)
     return memo[key]

@@ -61,7 +61,7 @@ class ArraySource:
             )
         self._length = next(iter(lengths.values()))
         self.labels = labels.find(tree, self.tree, LABELS)
-        self._normalizer.check_integers(jax.tree.map(sampled, self.tree), name)
+        self._normalizer.check_integers(jax.tree.map(sample_rows, self.tree), name)
 
     def __len__(self) -> int:
         return self._length
@@ -86,7 +86,7 @@ class ArraySource:
         )
         if indices.ndim == 1:
             return self._normalizer.check_integers(batch, self._name)
-        self._normalizer.check_integers(jax.tree.map(merged, batch), self._name)
+        self._normalizer.check_integers(jax.tree.map(merge_node_axis, batch), self._name)
         return batch
 
     def part(self, start: int, stop: int) -> "ArraySource":
@@ -99,12 +99,12 @@ class ArraySource:
         return part
 
 
-def merged(x: np.ndarray) -> np.ndarray:
+def merge_node_axis(x: np.ndarray) -> np.ndarray:
     """Merges the axes of nodes and examples."""
     return x.reshape(x.shape[0] * x.shape[1], *x.shape[2:])
 
 
-def sampled(x: np.ndarray) -> np.ndarray:
+def sample_rows(x: np.ndarray) -> np.ndarray:
     """Returns evenly spaced rows of `x` if `x.nbytes > SCANNED_BYTES`, or else all of `x`."""
     return x[:: 1 + x.nbytes // SCANNED_BYTES] if x.nbytes > SCANNED_BYTES else x
 
@@ -171,7 +171,7 @@ class Indexed:
         if self._stacked is None:
             return self.checked(self.read(indices, rng))
         batch = jax.tree.map(lambda x: x.take(indices, axis=0), self._stacked)
-        self.checked(batch if indices.ndim == 1 else jax.tree.map(merged, batch))
+        self.checked(batch if indices.ndim == 1 else jax.tree.map(merge_node_axis, batch))
         return batch
 
     @property

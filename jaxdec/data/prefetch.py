@@ -104,7 +104,7 @@ def is_parallel(sources: Iterable[Any], budget: Budget) -> bool:
     )
 
 
-def whole(batches: Any, start: int, budget: Budget) -> Iterator[PyTree]:
+def prefetch_whole_batches(batches: Any, start: int, budget: Budget) -> Iterator[PyTree]:
     """Yields `batches[start]` and those after it. Threads make them ahead of time."""
     if start >= len(batches):
         return
@@ -134,7 +134,7 @@ def in_pieces(plan: BatchPlan, budget: Budget) -> Iterator[PyTree]:
     else:
         readers = _ReaderThreads(pieces, pieces.count, layout.readers)
     with contextlib.closing(readers):
-        yield from _in_background(_assembled(plan, readers, example), layout.ahead)
+        yield from _in_background(_assemble_batches(plan, readers, example), layout.ahead)
 
 
 class _ReaderThreads:
@@ -279,7 +279,9 @@ class _Recycled:
         return flat.reshape(shape)
 
 
-def _assembled(plan: BatchPlan, pieces: Iterable[list[_Part]], example: PyTree) -> Iterator[PyTree]:
+def _assemble_batches(
+    plan: BatchPlan, pieces: Iterable[list[_Part]], example: PyTree
+) -> Iterator[PyTree]:
     """Copies pieces into batches with the structure of `example`, and yields these in order."""
     names, structure = list(columns(example)), jax.tree.structure(example)
     begun: dict[int, dict[str, np.ndarray]] = {}

@@ -54,14 +54,16 @@ def command(name: str, data_dir: pathlib.Path) -> str:
     return f"jaxdec data prepare {shlex.quote(name)} --data_dir={shlex.quote(str(data_dir))}"
 
 
-def missing(name: str, data_dir: pathlib.Path) -> DataError:
+def missing_error(name: str, data_dir: pathlib.Path) -> DataError:
     """Returns the error for a dataset that has not been prepared."""
     return DataError(
         f"data.name={name!r} is not prepared in {data_dir}; run: {command(name, data_dir)}"
     )
 
 
-def damaged(name: str, folder: pathlib.Path, data_dir: pathlib.Path, reason: object) -> DataError:
+def damaged_error(
+    name: str, folder: pathlib.Path, data_dir: pathlib.Path, reason: object
+) -> DataError:
     """Returns the error for a dataset that could not be read.
 
     If `reason` is an error of the operating system, the data may be intact, so the message does not

@@ -44,10 +44,10 @@ def add(skipped: Ranges, more: Iterable[tuple[int, int]]) -> Ranges:
     return tuple(merged)
 
 
-def scaled(skipped: Ranges, times: int, over: int = 1) -> Ranges:
+def scale_ranges(skipped: Ranges, times: int, over: int = 1) -> Ranges:
     """Multiplies the ranges by a fraction, and rounds them outwards.
 
-    >>> scaled(((3, 5),), times=1, over=2)
+    >>> scale_ranges(((3, 5),), times=1, over=2)
     ((1, 3),)
     """
     return add((), [(first * times // over, -(-end * times // over)) for first, end in skipped])

@@ -26,7 +26,7 @@ from jaxdec.data.indexed import (
     InOrder,
     examples,
     known_length,
-    merged,
+    merge_node_axis,
     with_validation,
 )
 from jaxdec.data.normalize import Normalizer, format_shapes, leading_sizes
@@ -156,7 +156,7 @@ class OwnArrays(NodeBatches):
             np.array([x.take(rows, axis=0) for x, rows in zip(column, chosen, strict=True)])
             for column in self._columns
         ]
-        return self._checked([merged(x.swapaxes(0, 1)) for x in leaves])
+        return self._checked([merge_node_axis(x.swapaxes(0, 1)) for x in leaves])
 
     def _rows_of(self, nodes: np.ndarray, chosen: np.ndarray) -> Batch:
         pairs = list(zip(nodes, chosen, strict=True))
@@ -164,7 +164,7 @@ class OwnArrays(NodeBatches):
 
     def _checked(self, leaves: Sequence[np.ndarray]) -> Batch:
         batch = jax.tree.unflatten(self._structure, leaves)
-        self._normalizer.check_integers(jax.tree.map(merged, batch), "train")
+        self._normalizer.check_integers(jax.tree.map(merge_node_axis, batch), "train")
         return batch
 
 

@@ -34,7 +34,7 @@ _replaces = contextvars.ContextVar("synthetic", default=False)
 
 
 @contextlib.contextmanager
-def replacing(is_on: bool) -> Iterator[None]:
+def replace_datasets(is_on: bool) -> Iterator[None]:
     """Makes `jaxdec.data.load` return synthetic data within the context, if `is_on`."""
     token = _replaces.set(is_on)
     try:
@@ -44,7 +44,7 @@ def replacing(is_on: bool) -> Iterator[None]:
 
 
 def is_replacing() -> bool:
-    """Returns whether `replacing` is in effect."""
+    """Returns whether `replace_datasets` is in effect."""
     return _replaces.get()
 
 

@@ -155,7 +155,7 @@ class _Place:
         return np.ndarray(self.shape, self.dtype, slot, self.offset)
 
 
-def _stored(result: Any, slot: np.ndarray) -> Any:
+def _write_to_slot(result: Any, slot: np.ndarray) -> Any:
     """Writes arrays to `slot`, and puts their places in `result`. Grain sends those left over."""
     leaves, structure = jax.tree.flatten(result)
     offset = 0
@@ -182,7 +182,7 @@ class _PickledFunction:
 
     def __call__(self, index: int) -> Any:
         try:
-            return _stored(self._f(index), np.asarray(self._slots)[index % len(self._slots)])
+            return _write_to_slot(self._f(index), np.asarray(self._slots)[index % len(self._slots)])
         except (Exception, SystemExit) as error:
             return _WorkerFailure(f"{type(error).__name__}: {' '.join(str(error).split()):.1000}")
 

@@ -95,7 +95,7 @@ def _selected() -> str:
     return next((x for name in _OPTIONS if (x := jax.config.values[name]) != "all"), "all")
 
 
-def claimed(own: View) -> View:
+def claimed_gpus(own: View) -> View:
     """Returns those GPUs of `own`, this process's view, that JAX will use after `claim`."""
     selected = _selected().replace(" ", "").split(",")
     names = [
@@ -107,7 +107,7 @@ def claimed(own: View) -> View:
 def share_memory(used: Sequence[View], process: int) -> None:
     """Divides the memory that JAX preallocates on a GPU among the processes that use that GPU.
 
-    `used[i]` holds the GPUs that process i has `claimed`, and `process` is the index of this
+    `used[i]` holds the GPUs that process i has `claimed_gpus`, and `process` is the index of this
     process. If the user has set one of JAX's memory variables, nothing changes.
     """
     own = used[process]

@@ -240,7 +240,7 @@ def host_of(device: jax.Device) -> str | int:
 
 
 @contextlib.contextmanager
-def watching(seconds: float) -> Iterator[None]:
+def monitor_processes(seconds: float) -> Iterator[None]:
     """Monitors the other processes for the duration of the `with` block.
 
     This process exits in either of two cases:

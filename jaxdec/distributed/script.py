@@ -164,7 +164,7 @@ def training(engine: str, watchdog_seconds: float) -> Iterator[World | None]:
         return
     if _connection is None and not jax.distributed.is_initialized():
         _check_unconnected(engine)
-    with hosts.watching(watchdog_seconds):
+    with hosts.monitor_processes(watchdog_seconds):
         yield None
         hosts.barrier()
 

@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 from jaxdec.distributed import launchers
 from jaxdec.errors import RETRY
 
-_replaced: list[tuple[int, Any]] = []  # The signals that `handled` has, and former handlers.
+_replaced: list[tuple[int, Any]] = []  # The signals that `with_handler` has, and former handlers.
 _forking = threading.local()
 
 
@@ -37,7 +37,7 @@ os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_c
 
 
 @contextlib.contextmanager
-def handled(number: int, handler: Callable[..., object] | signal.Handlers) -> Iterator[None]:
+def with_handler(number: int, handler: Callable[..., object] | signal.Handlers) -> Iterator[None]:
     """Installs `handler` for the signal `number` for the duration of the `with` block.
 
     Python allows signal handlers to be installed only from the main thread.
@@ -75,7 +75,7 @@ def retry_on_sigterm() -> Iterator[None]:
 
     with contextlib.ExitStack() as stack:
         if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
-            stack.enter_context(handled(signal.SIGTERM, exit_for_retry))
+            stack.enter_context(with_handler(signal.SIGTERM, exit_for_retry))
         if launchers.SIZE in os.environ and signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
-            stack.enter_context(handled(signal.SIGUSR1, forward))
+            stack.enter_context(with_handler(signal.SIGUSR1, forward))
         yield

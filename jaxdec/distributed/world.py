@@ -26,7 +26,7 @@ from jaxdec.errors import (
     PeerTimeoutError,
     exit_code,
     exit_now,
-    is_passing,
+    is_transient,
     print_error,
     print_warning,
 )
@@ -403,17 +403,17 @@ def connect(
     try:
         own = gpus.view(environment)
         gpus.claim([gpus.View(*view) for view in world.all_gather(own)], world.rank, devices)
-        used = world.all_gather(gpus.claimed(own))
+        used = world.all_gather(gpus.claimed_gpus(own))
         gpus.share_memory([gpus.View(*view) for view in used], world.rank)
         yield world
     except BaseException as error:
         code = exit_code(error)
         cause = (error.__context__ or error) if isinstance(error, SystemExit) else error
-        if code != RETRY or is_passing(cause):
+        if code != RETRY or is_transient(cause):
             world.report_failure(code, cause)
         world.announce_exit(code)
         # Finalizing waits for all ranks, and only these exit codes are shared by all of them.
-        if code in (2, RETRY) and not is_passing(cause):
+        if code in (2, RETRY) and not is_transient(cause):
             world.leave(code)
         raise
     world.announce_exit(0)
@@ -471,7 +471,7 @@ def _start_mpi(size: int, timeout: float) -> bool:
     # Unlike mpi4py, ctypes releases the GIL during this call, so that the timer can fire.
     start = ctypes.CDLL(MPI.__file__).MPI_Init_thread
     # Python's handler could not run during the wait, so the stop signal ends the process.
-    with signals.handled(signal.SIGUSR1, signal.SIG_DFL):
+    with signals.with_handler(signal.SIGUSR1, signal.SIG_DFL):
         start(None, None, MPI.THREAD_SERIALIZED, ctypes.byref(ctypes.c_int()))
     timer.cancel()
     for comm in (MPI.COMM_WORLD, MPI.COMM_SELF):

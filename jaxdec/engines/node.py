@@ -37,7 +37,7 @@ class NodeModel(NamedTuple):
 GradientFn = Callable[[int, NodeModel, data.Batch, int], tuple[PyTree, PyTree, PyTree]]
 
 
-def stacked(models: Sequence[NodeModel], step: int) -> TrainState:
+def stack_models(models: Sequence[NodeModel], step: int) -> TrainState:
     """Stacks the models of several nodes into one `TrainState` on the first local device."""
     models = jax.device_put(list(models), jax.local_devices()[0])
     every = jax.tree.map(lambda *leaves: jnp.stack(leaves), *models)
@@ -45,8 +45,8 @@ def stacked(models: Sequence[NodeModel], step: int) -> TrainState:
 
 
 def stacked_on_host(models: Sequence[NodeModel], step: int) -> TrainState:
-    """Like `stacked`, in host memory."""
-    every = concatenated([jax.tree.map(lambda x: x[None], on_host(model)) for model in models])
+    """Like `stack_models`, in host memory."""
+    every = concatenate_nodes([jax.tree.map(lambda x: x[None], on_host(model)) for model in models])
     counter: Any = np.asarray(step, np.int32)
     return TrainState(counter, every.params, every.statistics, every.opt_state)
 
@@ -62,7 +62,7 @@ def on_host(tree: PyTree) -> PyTree:
     return jax.tree.map(leaf, tree)
 
 
-def concatenated(trees: Sequence[PyTree]) -> PyTree:
+def concatenate_nodes(trees: Sequence[PyTree]) -> PyTree:
     """Joins results of `on_host` along their first axis."""
     return jax.tree.map(lambda *xs: (jnp if is_key(xs[0]) else np).concatenate(xs), *trees)
 

@@ -103,7 +103,9 @@ class Code:
             )
 
     def _hidden(self, fields: Mapping[str, Any]) -> dict[str, str]:
-        return {name: source for name, _, source in loaded() if name not in self.modules(fields)}
+        return {
+            name: source for name, _, source in loaded_modules() if name not in self.modules(fields)
+        }
 
     def _recorded(
         self, fields: Mapping[str, Any], folder: storage.Path, sources: Mapping[str, str]
@@ -159,7 +161,7 @@ def _spec(name: str) -> importlib.machinery.ModuleSpec | None:
     return importlib.machinery.PathFinder.find_spec(last, list(places)) if places else None
 
 
-def loaded() -> Iterator[tuple[str, str, str]]:
+def loaded_modules() -> Iterator[tuple[str, str, str]]:
     """Yields the name, path and source of the user's loaded modules, but not the main program."""
     for name, module in list(sys.modules.items()):
         path = str(getattr(module, "__dict__", {}).get("__file__"))

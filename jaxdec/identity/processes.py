@@ -19,10 +19,10 @@ from ml_collections import ConfigDict
 import jaxdec
 from jaxdec import storage
 from jaxdec.config import automatic, factories, serialization, task
-from jaxdec.config.completion import changed
+from jaxdec.config.completion import with_overrides
 from jaxdec.config.defaults import USUAL_GRAPH
 from jaxdec.config.factories import differences
-from jaxdec.config.saved_fields import dotted
+from jaxdec.config.saved_fields import by_dotted_name
 from jaxdec.data import sources
 from jaxdec.data.dataset import ArrayExamples, EvenlySpaced
 from jaxdec.distributed import job_file
@@ -71,7 +71,7 @@ def built(config: ConfigDict, make: Callable[[], Run], processes: Processes = JA
         run = make()
         report["built"] = _describe_run(run)
         if run.settings.check_workdir:
-            report["identity"] = vars(record.of_code(run, record.Identity(), own_tests=False))
+            report["identity"] = vars(record.code_identity(run, record.Identity(), own_tests=False))
     except ConfigError as error:
         report["error"] = str(error)
     everyone = [json.loads(each) for each in processes.gather(json.dumps(report))]
@@ -99,7 +99,7 @@ def config_for_workdir(
     saved = processes.on_first(read, ConfigError)
     is_same_method = saved and saved["algorithm"]["name"] == config.algorithm.name
     if is_replaced and is_same_method and saved["topology"] == usual:
-        config = changed(config, topology=usual)
+        config = with_overrides(config, topology=usual)
     return automatic.as_saved(config, saved)
 
 
@@ -160,7 +160,7 @@ def _named(everyone: Sequence[dict[str, Any]], process: int) -> str:
 
 def _describe_inputs(config: ConfigDict) -> dict[str, Any]:
     """Describes this process's config (without file paths), package versions and JAX settings."""
-    fields = dotted(serialization.fields_of(config))
+    fields = by_dotted_name(serialization.fields_of(config))
     versions = {name: importlib.metadata.version(name) for name in PACKAGES}
     return {
         "config": unflatten_dict(

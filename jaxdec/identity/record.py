@@ -94,14 +94,14 @@ def environment(program: Program) -> list[Any]:
     return [*versions, program.placement.device.device_kind, model.remat, model.flash_attention]
 
 
-def of_code(run: Run, like: Identity, *, own_tests: bool = True) -> Identity:
+def code_identity(run: Run, like: Identity, *, own_tests: bool = True) -> Identity:
     """Returns the record of a run's code, traced at the batch shapes of `like` where possible.
 
     With `own_tests=False`, it does not depend on the test sets of this process's nodes.
     """
-    code: Code = {"training": traces.of_optimizers(run.program)}
+    code: Code = {"training": traces.describe_optimizers(run.program)}
     if run.settings.model_name is None:
-        trained, metrics = traces.of_training(run.program, like.batch_shapes, run.shared)
+        trained, metrics = traces.describe_training(run.program, like.batch_shapes, run.shared)
         code = {
             "training": {traces.LOSS: trained} | code["training"],
             "metrics": {"training metrics": metrics},
@@ -110,11 +110,11 @@ def of_code(run: Run, like: Identity, *, own_tests: bool = True) -> Identity:
     return Identity(code, environment(run.program))
 
 
-def of_run(run: Run, like: Identity) -> Identity:
+def run_identity(run: Run, like: Identity) -> Identity:
     """Returns a run's whole record on the first process. All processes must call this."""
     settings, model, found = run.settings, run.program.model, Identity()
     if run.processes.is_first:
-        found = of_code(run, like)
+        found = code_identity(run, like)
     if settings.model_name is None:
         own = {k: _summary(run, x) for k, x in run.data.named_sources().items()}
         everyone = map(json.loads, run.processes.gather(json.dumps(own)))
@@ -125,10 +125,12 @@ def of_run(run: Run, like: Identity) -> Identity:
             parameters=[list(x.shape) for x in jax.tree.leaves(model.params)],
         )
     if settings.model_name is None and settings.restore is None:  # That brings its own weights.
-        initial, frozen = weights.of_model(run.program)
+        initial, frozen = weights.weight_digests(run.program)
         found = dataclasses.replace(found, initial=initial, frozen=frozen)
         if model.initialize and found.code is not None:
-            found.code["weights"] = {"initial weights": traces.of_initializer(model.initialize)}
+            found.code["weights"] = {
+                "initial weights": traces.describe_initializer(model.initialize)
+            }
     if run.config.task.source is not None and run.config.task.file != task.OBJECTS:
         found = dataclasses.replace(found, source=own_modules.Code().digests(run.config))
     return dataclasses.replace(found, nodes=settings.nodes, graphs=graphs_of(settings))
@@ -153,14 +155,16 @@ def differences(old: Identity, new: Identity, *, may_swap: bool = False) -> list
     `may_swap` lets a node have the former data of another, as happens if hosts with their own data
     return in another order.
     """
-    found = list(_of_data(old, new, may_swap))
+    found = list(_data_differences(old, new, may_swap))
     if None not in (old.parameters, new.parameters) and old.parameters != new.parameters:
         found.append(Difference("training", "model (the shapes of its trained parameters)"))
     graphs = zip(old.graphs or (), new.graphs or (), strict=False)
     if old.nodes == new.nodes and not all(digests.same_digest(*pair) for pair in graphs):
         found.append(Difference("training", "topology (the graphs that it returns)"))
-    found += (x for x in _of_code(old, new) if x.is_known or not _has_same_source(old, new))
-    return [*found, *_of_weights(old, new)]
+    found += (
+        x for x in _code_differences(old, new) if x.is_known or not _has_same_source(old, new)
+    )
+    return [*found, *_weight_differences(old, new)]
 
 
 def _has_same_source(old: Identity, new: Identity) -> bool:
@@ -168,7 +172,7 @@ def _has_same_source(old: Identity, new: Identity) -> bool:
     return is_known and all(old.source.get(name, x) == x for name, x in new.source.items())
 
 
-def _of_code(old: Identity, new: Identity) -> Iterator[Difference]:
+def _code_differences(old: Identity, new: Identity) -> Iterator[Difference]:
     if old.code is None or new.code is None:
         yield Difference(
             "training", "code (the run has no description of it, as before jaxdec 0.12)", False
@@ -189,7 +193,7 @@ def _of_code(old: Identity, new: Identity) -> Iterator[Difference]:
                 yield Difference(part, f"{name} ({unknown})", False)
 
 
-def _of_weights(old: Identity, new: Identity) -> Iterator[Difference]:
+def _weight_differences(old: Identity, new: Identity) -> Iterator[Difference]:
     if old.frozen and new.frozen and not digests.same_digest(old.frozen, new.frozen):
         yield _unless_moved(old, new, "frozen", "model", "its frozen weights")
     is_comparable = ("weights" in (old.code or {})) == ("weights" in (new.code or {}))
@@ -207,7 +211,7 @@ def _unless_moved(old: Identity, new: Identity, part: Part, name: str, change: s
     )
 
 
-def _of_data(old: Identity, new: Identity, may_swap: bool) -> Iterator[Difference]:
+def _data_differences(old: Identity, new: Identity, may_swap: bool) -> Iterator[Difference]:
     if not (old.data and new.data):
         return
     if ("train" in old.data) != ("train" in new.data):
@@ -230,14 +234,16 @@ def _of_data(old: Identity, new: Identity, may_swap: bool) -> Iterator[Differenc
             former = now[name] | {"shapes": former["shapes"]}
         elif is_resized and "batches" in now[name]:  # The batch size may have been rounded.
             former = former | {"length": None}
-        compare = functools.partial(_of_dataset, part, name, now[name], old.code is not None)
+        compare = functools.partial(
+            _dataset_differences, part, name, now[name], old.code is not None
+        )
         found = compare(former)
         if found and may_swap and is_own:  # The mildest of the comparisons counts.
             found = min(map(compare, of_nodes), key=lambda x: [y.is_known for y in x])
         yield from found
 
 
-def _of_dataset(
+def _dataset_differences(
     part: Part, name: str, now: digests.Description, has_batches: bool, before: digests.Description
 ) -> list[Difference]:
     if changes := digests.changes(name, before, now):
@@ -262,10 +268,10 @@ def _evaluations(
     for name, test in tests.items():
         label = f"evaluation of {sources.label_of_test(name)}"
         shapes = former.get(label, {}).get("inputs")
-        found[label] = traces.of_evaluation(program, test, shapes, run.shared)
+        found[label] = traces.describe_evaluation(program, test, shapes, run.shared)
     if not tests:
         shapes = former.get("evaluation", {}).get("inputs")
-        described = traces.of_evaluation(program, None, shapes, run.shared)
+        described = traces.describe_evaluation(program, None, shapes, run.shared)
         found = {"evaluation": described} if "operations" in described else {}
     if run.task.scores is not None:
         found["scores"] = {"unknown": "it is not traced"}
@@ -285,7 +291,7 @@ def _own_tests(run: Run) -> dict[str, digests.Description]:
         own = [(node, _summary(run, dataset.test_of(name, node))) for node in nodes]
         everyone = map(json.loads, run.processes.gather(json.dumps(own)))
         parts = dict(part for each in everyone for part in each)
-        found[sources.label_of_test(name)] = digests.pooled(
+        found[sources.label_of_test(name)] = digests.pool_summaries(
             [parts[i] for i in sorted(parts)], in_order=in_order
         )
     return found

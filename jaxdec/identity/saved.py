@@ -130,7 +130,7 @@ def _comparison(
     That function returns the saved record, the run's own, and their differences.
     """
     has_many_disks = run.processes.any(store.is_owner and not run.processes.is_first)
-    new = record.of_run(run, Identity.from_json(saved or {}))
+    new = record.run_identity(run, Identity.from_json(saved or {}))
 
     def compare() -> tuple[Identity, Identity, list[Difference]]:
         if saved is None:

@@ -18,7 +18,7 @@ from jaxdec.data.dataset import abstract_batch
 from jaxdec.data.normalize import columns
 from jaxdec.gossip import Gossip
 from jaxdec.identity.descriptions import Description, ValueGraph
-from jaxdec.models.adapters.base import picked, replaced
+from jaxdec.models.adapters.base import pick_leaves, replace_leaves
 from jaxdec.run.optimizer import phases
 from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.program import Program
@@ -33,7 +33,7 @@ Memo = dict[Any, Any]
 _NODES = 4
 
 
-def of_training(program: Program, shapes: Shapes | None, memo: Memo) -> list[Description]:
+def describe_training(program: Program, shapes: Shapes | None, memo: Memo) -> list[Description]:
     """Describes what a batch does to the model, and the metrics that it reports.
 
     The batch gets the given `shapes` if the loss accepts them, and each description has those that
@@ -44,25 +44,27 @@ def of_training(program: Program, shapes: Shapes | None, memo: Memo) -> list[Des
 
     def results(params: PyTree, state: PyTree, *others: Any) -> Any:
         def loss(params: PyTree, overwritten: PyTree) -> Any:
-            before = replaced(state, overwritten)
+            before = replace_leaves(state, overwritten)
             if objective.assigned:
                 before = StateWithAssignments(before, no_changes(params, objective.assigned))
             value, metrics, after = objective(params, before, *others, train=True)
             return value, (metrics, after)
 
         differentiate = jax.value_and_grad(loss, (0, 1), has_aux=True)
-        overwritten = picked(state, objective.overwritten)
+        overwritten = pick_leaves(state, objective.overwritten)
         (value, (metrics, after)), grads = differentiate(params, overwritten)
         trained = jax.tree.leaves((grads, after, metrics.get(WEIGHT), [value] * takes_value))
         return [dict(enumerate(trained)), metrics]
 
     own = memo.setdefault(("training", takes_value), {})
-    found = _of_loss(results, program, program.batches[0], shapes, own)
+    found = _describe_loss(results, program, program.batches[0], shapes, own)
     return [found[0], found[-1]]
 
 
-def of_evaluation(program: Program, test: Any, shapes: Shapes | None, memo: Memo) -> Description:
-    """Like `of_training`, for the metrics of a test set, or with None of a training batch."""
+def describe_evaluation(
+    program: Program, test: Any, shapes: Shapes | None, memo: Memo
+) -> Description:
+    """Like `describe_training`, for the metrics of a test set, or with None of a training batch."""
     batch = program.batches[0]
     if test and isinstance(test, list):
         batch = test[0]
@@ -73,10 +75,10 @@ def of_evaluation(program: Program, test: Any, shapes: Shapes | None, memo: Memo
     def metrics(*arguments: Any) -> Any:
         return [program.objective(*arguments, train=False)[1]]
 
-    return _of_loss(metrics, program, batch, shapes, memo.setdefault("evaluation", {}))[0]
+    return _describe_loss(metrics, program, batch, shapes, memo.setdefault("evaluation", {}))[0]
 
 
-def _of_loss(
+def _describe_loss(
     f: Callable[..., Any], program: Program, batch: PyTree, shapes: Shapes | None, memo: Memo
 ) -> list[Description]:
     """Describes each dict of results that `f(params, state, frozen, batch, key)` returns."""
@@ -105,16 +107,16 @@ def _of_loss(
     return [failure]
 
 
-def of_initializer(initialize: Callable[[], PyTree]) -> Description:
+def describe_initializer(initialize: Callable[[], PyTree]) -> Description:
     """Describes the function that creates a model's weights."""
     graph = ValueGraph()
     return _attempt(lambda: graph.describe(graph.add(jax.make_jaxpr(initialize)())))
 
 
-def of_optimizers(program: Program) -> dict[str, Description]:
+def describe_optimizers(program: Program) -> dict[str, Description]:
     """Describes each of the user's optimizers, with its initial state and its whole schedule."""
     params = _abstract(program.model.params)
-    return {name: _of_optimizer(x, params) for name, x in optimizers(program).items()}
+    return {name: _describe_optimizer(x, params) for name, x in optimizers(program).items()}
 
 
 def optimizers(program: Program) -> dict[str, Algorithm]:
@@ -138,7 +140,7 @@ def optimizers(program: Program) -> dict[str, Algorithm]:
     return found
 
 
-def _of_optimizer(algorithm: Algorithm, params: PyTree) -> Description:
+def _describe_optimizer(algorithm: Algorithm, params: PyTree) -> Description:
     """Describes an optimizer on the first graph that it accepts."""
     own = algorithm.settings.topology
     for graph in _small_graphs():

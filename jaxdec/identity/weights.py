@@ -13,7 +13,7 @@ from jaxdec.run.program import Program
 _ENTRIES = 2**16  # The most entries of an array that are compared.
 
 
-def of_model(program: Program) -> tuple[dict[str, digests.Digest], digests.Digest | None]:
+def weight_digests(program: Program) -> tuple[dict[str, digests.Digest], digests.Digest | None]:
     """Returns digests of the initial models by name, and one of the frozen weights, if any.
 
     All processes must call this, and the first gets the result. Parameters that are created only
@@ -32,7 +32,7 @@ def of_model(program: Program) -> tuple[dict[str, digests.Digest], digests.Diges
     everyone = list(map(json.loads, program.processes.gather(json.dumps([initial, frozen]))))
     initial = {name: x for each, _ in everyone for name, x in each.items()}
     shares = [x for _, x in everyone if x is not None]
-    return initial, digests.joined(shares, in_order=False) if shares else None
+    return initial, digests.join_digests(shares, in_order=False) if shares else None
 
 
 def _digest(tree: PyTree, has_whole: bool) -> digests.Digest:
@@ -42,7 +42,7 @@ def _digest(tree: PyTree, has_whole: bool) -> digests.Digest:
     """
     arrays = (jax.random.key_data(x) if is_key(x) else x for x in jax.tree.leaves(tree))
     parts = [digests.digest(_sample(x, has_whole)) for x in arrays]
-    return digests.joined(parts or [digests.digest(np.zeros(1))], in_order=True)
+    return digests.join_digests(parts or [digests.digest(np.zeros(1))], in_order=True)
 
 
 def _sample(x: np.ndarray | jax.Array, has_whole: bool) -> np.ndarray:

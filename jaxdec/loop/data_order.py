@@ -143,7 +143,7 @@ class DataOrder:
         if not (first.rows and (first.streams or any(self._offsets) or any(first.left_out))):
             return batches
         if run_data.dataset.train is None:
-            left_out = ranges.scaled(first.left_out[0], 1, over=first.nodes)
+            left_out = ranges.scale_ranges(first.left_out[0], 1, over=first.nodes)
             batches.shift(int(self._offsets[0]) // first.nodes, left_out)
         else:
             parts = _iid_parts(run_data, first.streams) if first.streams else run_data.parts
@@ -181,7 +181,9 @@ def _for_nodes(run_data: RunData, saved: DataPosition) -> DataPosition:
     return saved._replace(
         streams=None,
         rows=tuple(x // shares * nodes for x in saved.rows),
-        left_out=tuple(ranges.scaled(ranges.scaled(x, 1, shares), nodes) for x in saved.left_out),
+        left_out=tuple(
+            ranges.scale_ranges(ranges.scale_ranges(x, 1, shares), nodes) for x in saved.left_out
+        ),
     )
 
 
@@ -191,7 +193,9 @@ def _in_whole_batches(run_data: RunData, step: int, saved: DataPosition) -> Data
     if saved.nodes != run_data.settings.nodes and not run_data.draws_in_order:
         old = new  # The nodes' own iterators may have kept their batches.
     index = math.ceil((step + saved.skipped) * old / new)
-    gaps = ranges.add((), [(max(a, index), b) for a, b in ranges.scaled(saved.gaps, old, new)])
+    gaps = ranges.add(
+        (), [(max(a, index), b) for a, b in ranges.scale_ranges(saved.gaps, old, new)]
+    )
     return saved._replace(rows=(), streams=None, skipped=index - step, gaps=gaps, left_out=())
 
 

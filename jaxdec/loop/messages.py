@@ -19,7 +19,7 @@ FILE = "messages.json"
 def save(program: Program, folder: storage.Path) -> None:
     """Writes the file, unless the config alone describes the run's messages."""
     settings = program.settings
-    if names := used_code.registered(settings.config):
+    if names := used_code.registered_in_config(settings.config):
         found: dict[str, Any] = {"waits_for_gradient": settings.algorithm.waits_for_gradient}
         if names & {settings.topology_name, settings.config.topology.outer}:
             found["graph"] = serialization.to_json(settings.topology)
@@ -28,7 +28,7 @@ def save(program: Program, folder: storage.Path) -> None:
 
 def without_code(config: ConfigDict, recorded: Mapping[str, Any]) -> ConfigDict:
     """Returns a config with the same pattern of messages, which names no unknown function."""
-    names, config = used_code.registered(config), config.copy_and_resolve_references()
+    names, config = used_code.registered_in_config(config), config.copy_and_resolve_references()
     if config.algorithm.name in names - algorithms.NAMES.keys():
         config.algorithm.name = factories.DECENTRALIZED
         config.algorithm.order = "atc" if recorded.get("waits_for_gradient", True) else "awc"

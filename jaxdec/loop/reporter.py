@@ -18,7 +18,7 @@ from jaxdec.loop.reporting.metrics import MetricBuffer
 from jaxdec.loop.reporting.throughput import BatchClock, WorkCounter
 from jaxdec.loop.results.running import RunningNodes
 from jaxdec.loop.run_context import RunContext
-from jaxdec.models.adapters.base import picked
+from jaxdec.models.adapters.base import pick_leaves
 from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.run_traffic import Traffic
 from jaxdec.workdir import array_names, recalibrated
@@ -313,7 +313,7 @@ class Reporter:
         context, program = self.context, self._run.program
         if context.folder is None or not program.recalibrate_batches:
             return
-        statistics = picked(self.mean_model(state)[1], program.objective.batch_statistics)
+        statistics = pick_leaves(self.mean_model(state)[1], program.objective.batch_statistics)
         arrays = {name: to_host(x) for name, x in array_names.named_leaves(statistics).items()}
         if not context.log.quiet:
             recalibrated.write(context.folder, step, arrays, context.checkpoints.steps())

@@ -209,7 +209,7 @@ class Sigterm:
 
     def __enter__(self) -> Termination:
         self._installed = contextlib.ExitStack()
-        self._installed.enter_context(signals.handled(signal.SIGTERM, self._on_signal))
+        self._installed.enter_context(signals.with_handler(signal.SIGTERM, self._on_signal))
         if Sigterm._is_pending and threading.current_thread() is threading.main_thread():
             Sigterm._is_pending = False
             self._on_signal()
@@ -313,7 +313,11 @@ def deferred_interrupt(stop: threading.Event) -> Iterator[None]:
             os.write(2, b"\nsaving a checkpoint; interrupt again to stop without it\n")
 
     try:
-        with signals.handled(signal.SIGINT, on_interrupt) if is_free else contextlib.nullcontext():
+        with (
+            signals.with_handler(signal.SIGINT, on_interrupt)
+            if is_free
+            else contextlib.nullcontext()
+        ):
             yield
     except TrainingInterruptedError as error:
         if not hosts.any_process(pressed):

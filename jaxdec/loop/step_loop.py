@@ -206,7 +206,7 @@ class StepsPerCall:
 
 
 class SingleRun:
-    """The `lockstep.Stepper` of one run. `loop` is the result of `check_memory`, if that ran."""
+    """The `lockstep.Stepper` of one run. Given a `loop`, it takes several steps per call."""
 
     def __init__(self, context: RunContext, loop: StepLoop | None = None):
         run, state = context.run, context.state

@@ -142,7 +142,7 @@ def _scores(q: jax.Array, k: jax.Array, first: jax.Array, i: Any, j: Any) -> jax
     return jnp.where(seen, scores, jnp.finfo(jnp.float32).min)
 
 
-def _dropped(weights: jax.Array, dropout: float, key: Any, i: Any, j: Any) -> jax.Array:
+def _apply_dropout(weights: jax.Array, dropout: float, key: Any, i: Any, j: Any) -> jax.Array:
     """Applies the mask of dropout that belongs to query block `i` and key block `j`."""
     if not dropout:
         return weights
@@ -173,7 +173,7 @@ def _forward(
         scores = _scores(q, k, first, i, j)
         most = jnp.maximum(scores.max(axis=-1, keepdims=True), _LOWEST)
         weights = jnp.exp(scores - most)
-        values = _product("bhrs,bhsd->bhrd", _dropped(weights, dropout, key, i, j), v[j])
+        values = _product("bhrs,bhsd->bhrd", _apply_dropout(weights, dropout, key, i, j), v[j])
         return most, weights.sum(axis=-1, keepdims=True), values
 
     def merge(total: Any, i: Any, j: Any, new: Any) -> Any:
@@ -199,12 +199,12 @@ def _backward(dropout: float, saved: Any, d_out: jax.Array) -> tuple[Any, ...]:
 
     def compute(i: Any, j: Any) -> tuple[jax.Array, ...]:
         weights = jnp.exp(_scores(q, k, first, i, j) - log_sum[i])
-        d_weights = _dropped(_product("bhrd,bhsd->bhrs", d_out[i], v[j]), dropout, key, i, j)
+        d_weights = _apply_dropout(_product("bhrd,bhsd->bhrs", d_out[i], v[j]), dropout, key, i, j)
         d_scores = weights * (d_weights - mean[i]) / math.sqrt(q.shape[-1])
         return (
             _product("bhrs,bhsd->bhrd", d_scores, k[j]),
             _product("bhrs,bhrd->bhsd", d_scores, q[i]),
-            _product("bhrs,bhrd->bhsd", _dropped(weights, dropout, key, i, j), d_out[i]),
+            _product("bhrs,bhrd->bhsd", _apply_dropout(weights, dropout, key, i, j), d_out[i]),
         )
 
     def merge(total: Any, i: Any, j: Any, new: Any) -> Any:

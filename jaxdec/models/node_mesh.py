@@ -35,7 +35,7 @@ def _layout() -> _MeshLayout:
 
 
 @contextlib.contextmanager
-def recorded(*, fsdp: bool) -> Iterator[None]:
+def record_mesh(*, fsdp: bool) -> Iterator[None]:
     """Makes the current device mesh available to layers that are traced inside the `with` block.
 
     `fsdp` tells whether the mesh axis "model" is used for fully sharded data parallelism.

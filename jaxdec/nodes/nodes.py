@@ -493,14 +493,14 @@ class Step:
         arrays, in_axes = [], list[int | None]()
         for path, x, axis in step_arguments.leaves(self._axes(args), args):
             if axis is None and (stacking.is_raw_key(x) or is_key(x)):
-                x = _divided(stacking.copies(x, n), 0, mesh)[:, 0]
+                x = _split_among_nodes(stacking.copies(x, n), 0, mesh)[:, 0]
             elif axis is None:
                 stacking.check_keys(step_arguments.name(path), x)
                 arrays.append(x)
                 in_axes.append(None)
                 continue
             elif -x.ndim <= axis < x.ndim and x.shape[axis] % n == 0:
-                x = _divided(x, axis % x.ndim, mesh)
+                x = _split_among_nodes(x, axis % x.ndim, mesh)
             else:
                 raise ValueError(
                     f"{step_arguments.name(path)} has shape {x.shape}, whose axis {axis} cannot be "
@@ -524,7 +524,7 @@ def _explaining_outer_jit() -> Iterator[None]:
         ) from error
 
 
-def _divided(x: jax.Array, axis: int, mesh: Mesh) -> jax.Array:
+def _split_among_nodes(x: jax.Array, axis: int, mesh: Mesh) -> jax.Array:
     """Splits an axis into one part per node, and stacks the parts."""
     n = mesh.shape["node"]
     shape = (*x.shape[:axis], n, x.shape[axis] // n, *x.shape[axis + 1 :])

@@ -36,7 +36,7 @@ class RunRecord:
         self.id = proposed
         self._terms: dict[str, Any] | None = None
         self._revision = 0
-        self._read_in = 0  # The session in which the record was read.
+        self._connection_at_read = 0  # The session in which the record was read.
         self._registered_in = 0  # The one in which the run was registered.
         self._lock = asyncio.Lock()
 
@@ -97,7 +97,7 @@ class RunRecord:
     @property
     def is_fresh(self) -> bool:
         """Whether the record was read in the current session."""
-        return self._read_in == self._documents.connection.opened
+        return self._connection_at_read == self._documents.connection.opened
 
     async def refresh(self) -> None:
         """Reads the record."""
@@ -113,14 +113,14 @@ class RunRecord:
         if revision > self._revision or not self.is_fresh:
             self.record = record
             self._revision = revision
-            self._read_in = self._documents.connection.opened
+            self._connection_at_read = self._documents.connection.opened
             self._publish(record)
 
     async def swap(self, change: Change) -> bool:
         """Replaces the record by `change(record)` unless that is None, and says whether it did."""
         while (new := change(self.record)) is not None:
             if revision := await self._documents.write(
-                "record", new, self._revision, self._read_in
+                "record", new, self._revision, self._connection_at_read
             ):
                 self._learn(new, revision)
                 await self._documents.announce()

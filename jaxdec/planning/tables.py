@@ -4,7 +4,7 @@ from rich import box
 from rich.table import Table
 
 
-def titled(title: str, caption: str | None = None) -> Table:
+def titled_table(title: str, caption: str | None = None) -> Table:
     """Returns an empty table with a title and no lines between its columns."""
     return Table(
         title=title,

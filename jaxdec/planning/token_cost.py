@@ -19,15 +19,15 @@ DELAYED = {1: 1.0, 4: 1.011, 16: 1.0, 64: 1.02}  # The delayed all-reduce in int
 MAX_LEFT = 0.85
 
 
-def measured(nodes: int, costs: dict[int, float] = MEASURED) -> float:
+def interpolated_cost(nodes: int, costs: dict[int, float] = MEASURED) -> float:
     """Returns the cost in tokens, interpolated in log(nodes), and constant beyond the last one."""
     return float(np.interp(np.log(nodes), np.log(list(costs)), list(costs.values())))
 
 
-def of(config: ConfigDict, graph: Topology) -> float | None:
+def cost_of_config(config: ConfigDict, graph: Topology) -> float | None:
     """Returns a config's cost, or None if it mixes much less than the measured methods."""
     if config.algorithm.name == "allreduce" and config.algorithm.delayed:
-        return measured(graph.n, DELAYED)
+        return interpolated_cost(graph.n, DELAYED)
     if config.algorithm.name == "allreduce":
         return ALL_REDUCE_IN_INT4 if config.wire_dtype == "int4" else 1.0
     compresses = config.algorithm.name in algorithms.having(compresses=True)
@@ -36,8 +36,10 @@ def of(config: ConfigDict, graph: Topology) -> float | None:
     if compresses or pauses or _left(graph, 2 * graph.n.bit_length()) > MAX_LEFT:
         return None
     if config.algorithm.scale_to_nodes and variants.suits_scaling(config):
-        return measured(graph.n, WITH_MOMENTUM if config.gossip_momentum else SCALED)
-    return measured(graph.n) * (GOSSIP_IN_FEW_BITS if factories.has_references(config) else 1)
+        return interpolated_cost(graph.n, WITH_MOMENTUM if config.gossip_momentum else SCALED)
+    return interpolated_cost(graph.n) * (
+        GOSSIP_IN_FEW_BITS if factories.has_references(config) else 1
+    )
 
 
 def _left(graph: Topology, steps: int) -> float:

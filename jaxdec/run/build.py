@@ -187,7 +187,7 @@ def _place_model(
     settings: Settings, task: Task, objective: Objective, placement: Placement, batch_shapes: int
 ) -> _PlacedModel:
     if _shares_devices(settings, objective, batch_shapes):
-        settings = sharing.divided(settings, jax.device_count())
+        settings = sharing.divide_among_devices(settings, jax.device_count())
         placement = _place(settings, None)
     pure = objective.pure
     specs = parameter_specs(settings, task.model, pure.params, pure.annotations)

@@ -13,7 +13,7 @@ import optax
 
 from jaxdec._typing import PyTree
 from jaxdec.config.factories import MAX_UNROLLED_MICROBATCHES
-from jaxdec.models.adapters.base import picked, replaced
+from jaxdec.models.adapters.base import pick_leaves, replace_leaves
 from jaxdec.run.shares import Shares
 from jaxdec.run.tasks import loss_scale
 from jaxdec.run.tasks.assignments import ASSIGNED, StateWithAssignments, no_changes
@@ -155,7 +155,7 @@ def make_value_fn(
     def _second(primals: Any, tangents: Any) -> Any:
         params, (statistics, *rest) = primals
         _, lowered, _ = repeating(jax.lax.stop_gradient(params), statistics, *rest)
-        statistics = scale_state.carried_over(lowered, scale_state.removed(statistics))
+        statistics = scale_state.carried_over(lowered, scale_state.without_loss_scale(statistics))
         return jax.jvp(lambda x: once(x, statistics, *rest)[0], (params,), tangents[:1])
 
     @jax.custom_jvp
@@ -282,7 +282,7 @@ def _microbatch_gradient(
 
     def differentiate(scale: jax.Array | None) -> loss_scale.GradientResult:
         own = statistics.statistics if isinstance(statistics, StateWithAssignments) else statistics
-        old = picked(own, objective.overwritten)
+        old = pick_leaves(own, objective.overwritten)
         value, backward, (metrics, changed) = jax.vjp(loss_fn, params, old, has_aux=True)
         weight = metrics.pop(WEIGHT, jnp.ones((), value.dtype))
         share = jnp.ones_like(value)
@@ -319,8 +319,8 @@ def _microbatch_gradient(
 
 def _replacing(statistics: PyTree, arrays: dict[str, jax.Array]) -> PyTree:
     if isinstance(statistics, StateWithAssignments):
-        return statistics._replace(statistics=replaced(statistics.statistics, arrays))
-    return replaced(statistics, arrays)
+        return statistics._replace(statistics=replace_leaves(statistics.statistics, arrays))
+    return replace_leaves(statistics, arrays)
 
 
 def _if_finite(loss: jax.Array, new: jax.Array, old: jax.Array) -> jax.Array:

@@ -12,7 +12,7 @@ import optax
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.keywords import FUNCTIONS, NODE_KEY, STEP, node_key
 from jaxdec.gossip import Gossip, PrecomputedGossip
-from jaxdec.models.adapters.base import by_name, replaced
+from jaxdec.models.adapters.base import by_name, replace_leaves
 from jaxdec.run.gradient import VALUE, Interleave, Mix, make_gradient, make_value_fn
 from jaxdec.run.shares import Shares
 from jaxdec.run.tasks.assignments import ASSIGNED
@@ -160,7 +160,7 @@ def make_node_step(
         updates, opt_state = update(grads, state.opt_state, params, **extra)
         if MODEL_STATE in extra_args:
             updates, exchanged = updates
-            statistics = replaced(statistics, exchanged)
+            statistics = replace_leaves(statistics, exchanged)
         outputs = {f"train/{name}_nodes": x for name, x in metrics.items()}
         outputs["train/gradient_norm_nodes"] = _norm(grads)
         params = optax.apply_updates(params, updates)

@@ -24,17 +24,19 @@ def tunable(runs: Sequence[Outcome]) -> frozenset[str]:
 
 def among(runs: Sequence[Outcome], tuned: Collection[str]) -> list[str]:
     """Returns the conditions in which runs differ, if the fields `tuned` are chosen."""
-    return [x for x in varying(run.settings for run in runs) if x not in tuned and x != SPLIT]
+    return [
+        x for x in varying_fields(run.settings for run in runs) if x not in tuned and x != SPLIT
+    ]
 
 
-def varying(settings: Iterable[Mapping[str, Any]]) -> list[str]:
+def varying_fields(settings: Iterable[Mapping[str, Any]]) -> list[str]:
     """Returns the fields that do not have one value in all of `settings`."""
     every = list(settings)
     fields = dict.fromkeys(field for each in every for field in each)
     return [x for x in fields if len({repr(each.get(x)) for each in every}) > 1]
 
 
-def grouped(runs: Sequence[Outcome], fields: Sequence[str]) -> list[list[Outcome]]:
+def group_runs(runs: Sequence[Outcome], fields: Sequence[str]) -> list[list[Outcome]]:
     """Groups runs by their values of `fields`."""
     groups: dict[str, list[Outcome]] = {}
     for run in runs:
@@ -42,10 +44,10 @@ def grouped(runs: Sequence[Outcome], fields: Sequence[str]) -> list[list[Outcome
     return list(groups.values())
 
 
-def named(label: str, values: Mapping[str, Any]) -> str:
+def row_name(label: str, values: Mapping[str, Any]) -> str:
     """Returns the name of a row.
 
-    >>> named("dsgd", {"topology.name": "ring", "algorithm.momentum": 0.5, CONDITION: "IID"})
+    >>> row_name("dsgd", {"topology.name": "ring", "algorithm.momentum": 0.5, CONDITION: "IID"})
     'dsgd, topology=ring, momentum=0.5, IID'
     """
     parts = [f"{x}" if k == CONDITION else f"{short(k)}={x}" for k, x in values.items()]
@@ -57,7 +59,7 @@ def short(field: str) -> str:
     return field.removesuffix(".name").removeprefix("algorithm.")
 
 
-def shown(value: object) -> str:
+def format_value(value: object) -> str:
     """Returns a field's value as a table or a figure shows it."""
     return f"{value:g}" if isinstance(value, float) else str(value)
 
@@ -71,7 +73,11 @@ def default_labels(
     enter the labels, except for the rate and the fields in `tune`.
     """
     splits = {x.get(SPLIT) for _, x in runs} - {None}
-    fields = set(varying(x for _, x in runs)) & HYPERPARAMETERS - {RATE, *tune} if splits else set()
+    fields = (
+        set(varying_fields(x for _, x in runs)) & HYPERPARAMETERS - {RATE, *tune}
+        if splits
+        else set()
+    )
     if len(splits) > 1:
         fields.add(SPLIT)
-    return [named(name, {k: x[k] for k in sorted(fields & x.keys())}) for name, x in runs]
+    return [row_name(name, {k: x[k] for k in sorted(fields & x.keys())}) for name, x in runs]

@@ -116,7 +116,7 @@ def _is_personal(run: Outcome) -> bool:
 def _resets_nodes(config: ConfigDict) -> bool:
     """Returns whether a global average replaces the nodes' models."""
     name = config.outer.name if config.local_steps else config.algorithm.name
-    if name == factories.OWN or name in used_code.registered(config):
+    if name == factories.OWN or name in used_code.registered_in_config(config):
         return False  # The user's method may exchange only a part of the model.
     is_complete = config.topology.name == "complete" and not config.topology.lazy
     return is_complete or bool(config.topology.mean_every) or name in _GLOBAL

@@ -10,7 +10,7 @@ from typing import Any
 from ml_collections import ConfigDict
 
 from jaxdec.config import syntax, task
-from jaxdec.config.completion import completed
+from jaxdec.config.completion import complete_config
 from jaxdec.identity import own_modules
 from jaxdec.identity.own_modules import Code
 from jaxdec.migration import digests as migration
@@ -35,7 +35,7 @@ class Notes:
 
     def of_run(self, config: ConfigDict) -> dict[str, str | None]:
         """Returns the "file" of a run's `task.source`, and a digest of the "used" code."""
-        config, file = completed(config), config.task.file or self._file
+        config, file = complete_config(config), config.task.file or self._file
         path = task.absolute(file) if file and config.task.source else None
         if path:
             self._sources[path] = config.task.source
@@ -45,7 +45,7 @@ class Notes:
         """Describes the files of the runs, each as it was when it was first seen."""
         found: Files = {
             task.absolute(path): {"digest": _digest(source), "is_hidden": True}
-            for _, path, source in own_modules.loaded()
+            for _, path, source in own_modules.loaded_modules()
             if task.absolute(path) not in self._files
         }
         for name, (path, source) in self._code.found.items():

@@ -68,7 +68,9 @@ def _positions(axes: Axes, values: Mapping[str, Any]) -> dict[str, float]:
     """Chooses the scale and the ticks of the horizontal axis, and returns the values' positions."""
     distinct = list({repr(x): x for x in values.values()}.values())
     if not all(type(x) in (int, float) and math.isfinite(x) for x in distinct):
-        axes.set_xticks(range(len(distinct)), map(conditions.shown, distinct), **plots.AS_TEXT)
+        axes.set_xticks(
+            range(len(distinct)), map(conditions.format_value, distinct), **plots.AS_TEXT
+        )
         return {name: distinct.index(x) for name, x in values.items()}
     positive = sorted(x for x in distinct if x > 0)
     if min(distinct) >= 0 and _is_geometric(positive):
@@ -97,7 +99,7 @@ def _panels(layout: TableLayout) -> Figure:
     for i, values in enumerate(layout.values):
         axes = figure.add_subplot(down, across, i + 1, sharey=figure.axes[0] if i else None)
         if layout.fields:
-            title = conditions.named("", dict(zip(layout.fields, values, strict=True)))
+            title = conditions.row_name("", dict(zip(layout.fields, values, strict=True)))
             text = textwrap.fill(title.removeprefix(", "), 66 // across)
             axes.set_title(text, fontsize=9, **plots.AS_TEXT)
             axes.tick_params(labelsize=8, labelleft=i % across == 0)

@@ -3,7 +3,7 @@
 import collections
 from collections.abc import Collection, Mapping
 
-from jaxdec.studies.conditions import CONDITION, short, shown
+from jaxdec.studies.conditions import CONDITION, format_value, short
 from jaxdec.studies.tuning import MethodResult
 
 
@@ -39,7 +39,7 @@ class TableLayout:
         for name, row in rows.items():
             values = [row.settings.get(x) for x in self.fields]
             if repr(values) not in columns:
-                self.values.append([shown(x) for x in values])
+                self.values.append([format_value(x) for x in values])
             columns.setdefault(repr(values), {}).setdefault(self.method[name], []).append(name)
         self.columns = list(columns.values())
 

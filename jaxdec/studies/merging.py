@@ -13,7 +13,7 @@ Fields = dict[str, Any]
 _SELECTING = {"name", "graph", "file", "matrices"}  # Each of these chooses a method or a graph.
 
 
-def merged(shared: Mapping[str, Any], own: Mapping[str, Any]) -> Fields:
+def merge_arguments(shared: Mapping[str, Any], own: Mapping[str, Any]) -> Fields:
     """Returns a variant's arguments for `fit`.
 
     A group such as `algorithm` keeps the shared fields that the variant does not set, unless the
@@ -21,7 +21,7 @@ def merged(shared: Mapping[str, Any], own: Mapping[str, Any]) -> Fields:
 
     Examples:
       >>> shared = {"optimizer": None, "topology": {"name": "torus", "rows": 2, "lazy": True}}
-      >>> merged(shared, {"topology": "ring"})["topology"]
+      >>> merge_arguments(shared, {"topology": "ring"})["topology"]
       {'lazy': True, 'name': 'ring'}
     """
     given, defaults = dict(shared), default_config()

@@ -25,7 +25,7 @@ def snapshot(builder: Any) -> list[Any]:
 def variables(builder: Any) -> list[Any]:
     """Returns a value that changes with the variables, and with those that `builder` has."""
     found, level = list[Any](), [builder]
-    for module in ["__main__", *(name for name, _, _ in own_modules.loaded())]:
+    for module in ["__main__", *(name for name, _, _ in own_modules.loaded_modules())]:
         level += [x for name, x in vars(sys.modules[module]).items() if not name.startswith("__")]
     for _ in range(DEPTH):
         found += map(_value, level)

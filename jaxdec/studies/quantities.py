@@ -38,7 +38,7 @@ def settings(rows: Rows) -> list[Quantity]:
             return "–"
         value = row.settings.get(field)
         is_blank = value is None and field not in row.best
-        return "" if is_blank else conditions.shown(value) + "†" * (field in row.edges)
+        return "" if is_blank else conditions.format_value(value) + "†" * (field in row.edges)
 
     return [
         Quantity(

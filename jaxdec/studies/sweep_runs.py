@@ -95,7 +95,7 @@ def train(
     until_closed, running = context.Pipe(duplex=False)
     arguments = shares, trust.granted, lock.seen, until_closed
     with (
-        signals.handled(signal.SIGTERM, lambda *_: running.close()),
+        signals.with_handler(signal.SIGTERM, lambda *_: running.close()),
         ProcessPoolExecutor(jobs, context, _start_job, arguments) as pool,
     ):
         started = [pool.submit(_job, batch, folder) for batch in batches]

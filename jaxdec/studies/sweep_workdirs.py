@@ -21,7 +21,7 @@ Fields = dict[str, Any]
 _FILLED_IN = ("model.revision",)  # A run sets these when it starts.
 
 
-def existing(
+def existing_workdirs(
     configs: Mapping[str, ConfigDict], aliases: Mapping[str, str], folder: storage.Path, code: Code
 ) -> dict[str, str]:
     """Returns the relative workdirs of the runs that have one. All dicts have the runs' keys.
@@ -60,7 +60,7 @@ def existing(
     return found
 
 
-def expected(config: ConfigDict, code: Code) -> Fields:
+def expected_fields(config: ConfigDict, code: Code) -> Fields:
     """Returns what `actual` will find, if a workdir holds the run of `config`."""
     return _described(_fields(config), code.of_config(config) if config.check_workdir else None)
 
@@ -77,7 +77,7 @@ def _described(fields: Fields, used: str | None) -> Fields:
 
 def _fields(config: ConfigDict) -> Fields:
     with factories.as_config_error():
-        return serialization.fields_of(automatic.settled(config))
+        return serialization.fields_of(automatic.resolve_automatic(config))
 
 
 def _flat(fields: Fields, used: str | None) -> Fields:

@@ -62,7 +62,9 @@ def predict(
     sizes = {name: run.config.batch_size / run.config.nodes for name, run in runs.items()}
     scales = {name: size / next(iter(sizes.values())) for name, size in sizes.items()}
     if compute_seconds is None:
-        measured = (_measured(run) / scales[name] for name, run in runs.items() if run.summary)
+        measured = (
+            _measured_seconds(run) / scales[name] for name, run in runs.items() if run.summary
+        )
         compute_seconds = min(measured, default=None)
     if compute_seconds is None or not 0 < compute_seconds < np.inf:
         raise ConfigError(
@@ -79,7 +81,7 @@ def predict(
     )
 
 
-def _measured(run: Outcome) -> float:
+def _measured_seconds(run: Outcome) -> float:
     """Returns the measured seconds that one node needs for a training step.
 
     If all nodes were simulated on one device, this is the step time divided by the node count.

@@ -22,7 +22,7 @@ from jaxdec.run.optimizer.own_optimizer import Optimizer
 from jaxdec.studies import criteria, trials, tuning, workdirs
 from jaxdec.studies.comparison import Comparison
 from jaxdec.studies.conditions import CONDITION
-from jaxdec.studies.merging import merged
+from jaxdec.studies.merging import merge_arguments
 from jaxdec.studies.outcome import RATE, SPLIT, Outcome
 from jaxdec.studies.variants import Variant, replayable
 from jaxdec.trainer import arguments
@@ -116,7 +116,7 @@ def compare(
     families: dict[str, trials.TrialFamily] = {}
     entries: dict[trials.Trial, workdirs.Entry] = {}
     configs = {}
-    bases = {str(k): merged(shared, replayable(x)) for k, x in (conditions or {}).items()}
+    bases = {str(k): merge_arguments(shared, replayable(x)) for k, x in (conditions or {}).items()}
     memo = Memo()
     for label, overrides in variants.items():
         own = replayable(overrides)
@@ -160,7 +160,7 @@ def compare(
                 write_index()
         for name in [name for name, family in families.items() if family.has_ended]:
             tried = families.pop(name).trials
-            results[name] = _reported(labels[entries[tried[0]]["label"]], tried)
+            results[name] = _reported_results(labels[entries[tried[0]]["label"]], tried)
             if not (console.is_terminal or console.is_jupyter):
                 console.print(f"{name}: trained {len(tried)} runs", soft_wrap=True)
     outcomes: dict[str, list[Outcome]] = {name: [] for name in variants}
@@ -241,7 +241,7 @@ def _family(
     )
 
 
-def _reported(label: str, tried: Sequence[trials.Trial]) -> dict[str, list[Result | None]]:
+def _reported_results(label: str, tried: Sequence[trials.Trial]) -> dict[str, list[Result | None]]:
     """Returns the results of a variant's rows, and frees the models of its other rates."""
     results = {id(trial.outcome): trial.result for trial in tried}
     for trial in tried:

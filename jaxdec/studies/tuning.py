@@ -10,7 +10,7 @@ import numpy as np
 
 from jaxdec.errors import ConfigError
 from jaxdec.studies import conditions, criteria
-from jaxdec.studies.conditions import CONDITION, grouped, varying
+from jaxdec.studies.conditions import CONDITION, group_runs, varying_fields
 from jaxdec.studies.criteria import Criterion
 from jaxdec.studies.outcome import RATE, SPLIT, TRAINING_LOSS, Outcome, usable
 
@@ -59,7 +59,9 @@ class MethodResult:
     def name(self, without: Collection[str] = ()) -> str:
         """Returns the label, followed by the values that identify the row, `without` some."""
         values = {k: x for k, x in (self.condition | self.undecided).items() if x is not None}
-        return conditions.named(self.label, {k: x for k, x in values.items() if k not in without})
+        return conditions.row_name(
+            self.label, {k: x for k, x in values.items() if k not in without}
+        )
 
     def values(self, metric: str) -> np.ndarray:
         """Returns the final value of a metric for each seed."""
@@ -72,7 +74,7 @@ def groups(runs: Sequence[Outcome]) -> list[list[Outcome]]:
     Only the conditions of the validation runs divide them, so those may be shorter than the others.
     """
     deciding = [run for run in runs if run.only_tunes] or runs
-    return grouped(runs, conditions.among(deciding, conditions.tunable(runs)))
+    return group_runs(runs, conditions.among(deciding, conditions.tunable(runs)))
 
 
 def rows(label: str, runs: Sequence[Outcome]) -> dict[str, MethodResult]:
@@ -96,7 +98,8 @@ def rows(label: str, runs: Sequence[Outcome]) -> dict[str, MethodResult]:
             alike.setdefault(repr(condition), []).append(placed)
     found = [
         dataclasses.replace(
-            row, undecided={x: row.settings.get(x) for x in varying(y.settings for y in each)}
+            row,
+            undecided={x: row.settings.get(x) for x in varying_fields(y.settings for y in each)},
         )
         for each in alike.values()
         for row in each
@@ -111,21 +114,21 @@ def _of_group(label: str, runs: Sequence[Outcome]) -> list[MethodResult]:
             raise ConfigError(f"label={label!r} has runs with {SPLIT} in {splits}; use one value")
         reported = [run for run in runs if not run.only_tunes] or deciding
         return _tuned(deciding, reported, criteria.of_validation(deciding))
-    has_rates = RATE in varying(run.settings for run in runs if run.summary)
+    has_rates = RATE in varying_fields(run.settings for run in runs if run.summary)
     if has_rates and (tune_on := runs[0].tune_on):
         raise ConfigError(
             f"{tune_on=} needs validation data, but {label=} has none; add runs with {SPLIT}"
         )
-    alike = grouped(runs, conditions.among(runs, {RATE}))
+    alike = group_runs(runs, conditions.among(runs, {RATE}))
     return [row for each in alike for row in _tuned(each, each, Criterion(TRAINING_LOSS))]
 
 
 def _tuned(
     deciding: Sequence[Outcome], reported: Sequence[Outcome], criterion: Criterion
 ) -> list[MethodResult]:
-    if not (fields := varying(run.settings for run in deciding)):
+    if not (fields := varying_fields(run.settings for run in deciding)):
         return [MethodResult(runs) for runs in _apart(reported)]
-    tried = grouped(deciding, fields)
+    tried = group_runs(deciding, fields)
     hopeful = [run for runs in tried if not any(x.diverged for x in runs) for run in runs]
     has_ended = all(run.summary for run in hopeful)
     if not (has_ended and all(criterion.metric in run.metrics for run in hopeful)):
@@ -152,4 +155,4 @@ def _is_edge(value: Any, tried: Sequence[Any]) -> bool:
 
 
 def _apart(runs: Sequence[Outcome]) -> list[list[Outcome]]:
-    return grouped(runs, varying(run.settings for run in runs))
+    return group_runs(runs, varying_fields(run.settings for run in runs))

@@ -15,7 +15,7 @@ from jaxdec.loop import batched
 from jaxdec.models import builders
 from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.program import Program
-from jaxdec.studies.merging import merged
+from jaxdec.studies.merging import merge_arguments
 from jaxdec.trainer import arguments
 from jaxdec.trainer.experiment import Experiment
 
@@ -33,7 +33,7 @@ class Variant:
     """
 
     def __init__(self, shared: Mapping[str, Any], overrides: Mapping[str, Any]):
-        given = merged(shared, overrides)
+        given = merge_arguments(shared, overrides)
         for name, instead in {"seed": "seeds", "workdir": "workdir", "verbose": "verbose"}.items():
             if name in given:
                 raise ConfigError(
@@ -51,7 +51,7 @@ class Variant:
     def experiment(self, seed: int, rate: Any) -> Experiment:
         """Returns the parsed `fit` arguments of the run with this seed and learning rate."""
         given = self._arguments | {
-            name: _rewound(self._arguments[name]) for name in ("train", "test")
+            name: _rewind_iterators(self._arguments[name]) for name in ("train", "test")
         }
         optimizer, options = given["optimizer"], given.get("algorithm") or {}
         if rate is not None and isinstance(optimizer, str | None):
@@ -85,16 +85,16 @@ def replayable(given: Mapping[str, Any]) -> dict[str, Any]:
     return {k: keep(v) if k in ("train", "test", VALIDATION) else v for k, v in given.items()}
 
 
-def _rewound(data: Any) -> Any:
+def _rewind_iterators(data: Any) -> Any:
     """Returns `data` with each cached iterator replaced by a copy that starts at the first batch.
 
     The cached iterators are the `itertools.tee` objects that `replayable` creates. Any other data
     is returned unchanged.
     """
     if isinstance(data, EachNode):
-        return EachNode(lambda node: _rewound(data.load(node)))
+        return EachNode(lambda node: _rewind_iterators(data.load(node)))
     if type(data) is dict:
-        rewound = {name: _rewound(each) for name, each in data.items()}
+        rewound = {name: _rewind_iterators(each) for name, each in data.items()}
         return data if all(rewound[name] is data[name] for name in data) else rewound
     return copy.copy(data) if isinstance(data, _Tee) else data
 

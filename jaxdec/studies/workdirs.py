@@ -29,7 +29,8 @@ from jaxdec.workdir import workdir
 # "label", "seed", "settings" and "folder", or in place of that a "row" of results.jsonl. It may
 # have the user's "tune" and "tune_on", and "diverged" and "outdated", which give the reason.
 # A sweep also notes its "files", and for each entry the config's "file" and a digest of the "used"
-# code, for `edits`, and the "config" that its workdir must hold, from `sweep_workdirs.expected`.
+# code, for `edits`, and the "config" that its workdir must hold, from
+# `sweep_workdirs.expected_fields`.
 INDEX = "comparison.json"
 Entry = dict[str, Any]
 _Described = tuple[dict[str, Any], dict[str, Any]]  # A run's config and fingerprint.
@@ -75,7 +76,9 @@ def sweep_entries(
     unlabelled = [i for i, given in enumerate(options) if "label" not in given]
     tune = {field for i in unlabelled for field in options[i].get("tune", ())}
     defaults = iter(conditions.default_labels([every[i] for i in unlabelled], tune))
-    fields = [x for x in conditions.varying(overrides for _, overrides in every) if x != "seed"]
+    fields = [
+        x for x in conditions.varying_fields(overrides for _, overrides in every) if x != "seed"
+    ]
     entries = []
     for line, config, given, (_, own) in zip(lines, configs, options, every, strict=True):
         settings = {x: config.get(x, own.get(x)) for x in (*fields, SPLIT)}
@@ -114,7 +117,7 @@ def outcomes(folder: storage.Path, entries: Sequence[Entry]) -> dict[str, list[O
     return found
 
 
-def uncorrected(folder: storage.Path, entries: Iterable[Entry]) -> list[storage.Path]:
+def uncorrected_workdirs(folder: storage.Path, entries: Iterable[Entry]) -> list[storage.Path]:
     """Returns the workdirs that began before a correction which concerns their row."""
     seeds = collections.defaultdict(list)
     for entry in (x for x in entries if "folder" in x):
@@ -122,10 +125,10 @@ def uncorrected(folder: storage.Path, entries: Iterable[Entry]) -> list[storage.
     return [path for row in seeds.values() for path in corrections.outdated(row)]
 
 
-def marked(folder: storage.Path) -> dict[str, list[Outcome]]:
+def mark_edited_runs(folder: storage.Path) -> dict[str, list[Outcome]]:
     """Reads the runs of a current index, and marks the labels of those whose code was edited."""
     index = _read_json(folder / INDEX)
-    old = uncorrected(folder, index["runs"])
+    old = uncorrected_workdirs(folder, index["runs"])
     found = outcomes(folder, [_checked(folder, entry, old) for entry in index["runs"]])
     edited = edits.Edits(index.get("files", {}))
     if not edited.paths:
@@ -220,7 +223,7 @@ def _variants(folder: storage.Path) -> dict[str, list[Outcome]]:
             f"{len(reasons)} runs of {folder} count as unfinished, because {reasons[0]}; repeat "
             "its command `jaxdec sweep`"
         )
-    variants = marked(folder) if is_current else outcomes(folder, entries)
+    variants = mark_edited_runs(folder) if is_current else outcomes(folder, entries)
     if not any("steps" in run.config or run.diverged for x in variants.values() for run in x):
         raise ConfigError(f"{folder} holds no run that has started; train one first")
     return variants

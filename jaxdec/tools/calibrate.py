@@ -77,7 +77,7 @@ def time_transfers(world: World, sizes: Sequence[int]) -> list[Point]:
     return points
 
 
-def of_processes(
+def measure_with_mpi(
     world: World,
     run: Run,
     bandwidth: float | None = None,
@@ -108,7 +108,9 @@ def of_processes(
     )
 
 
-def of_devices(run: Run, bandwidth: float | None = None, trace: str | None = None) -> Profile:
+def measure_on_devices(
+    run: Run, bandwidth: float | None = None, trace: str | None = None
+) -> Profile:
     """Measures compute and link speeds on all JAX devices. All processes must call it.
 
     Args:
@@ -226,12 +228,12 @@ def calibrate(
     config.schedule.update(name="constant", warmup_steps=0, boundaries=())
     config.wire_compression = False  # compression would distort the measured bandwidth
     if not engine_table.row(config.engine).is_synchronous_mpi:
-        config = spmd.computing(config)
-        return of_devices(Experiment(config).build(), bandwidth, trace)
+        config = spmd.compute_only_config(config)
+        return measure_on_devices(Experiment(config).build(), bandwidth, trace)
     if world is None:
         raise ConfigError("config.engine='host' needs one process per node; start this with mpirun")
     run = Experiment(config).build(engines.processes_of(world))
-    return of_processes(world, run, bandwidth)
+    return measure_with_mpi(world, run, bandwidth)
 
 
 def _write(profile: Profile) -> None:

@@ -40,7 +40,7 @@ from rich.table import Table
 
 from jaxdec import storage
 from jaxdec.config import communication, ignored, serialization, variants
-from jaxdec.config.completion import completed
+from jaxdec.config.completion import complete_config
 from jaxdec.config.defaults import default_config
 from jaxdec.console import screen
 from jaxdec.distributed import engine_table, hosts
@@ -177,7 +177,7 @@ class Check:
         with_gossip = self.step(run, steps, train_step)
         if run.program.placement.mesh is None or not run.settings.algorithm.gossips:
             return f"a step takes {1e3 * with_gossip:.2f} ms"
-        isolated = runs.build(variants.isolated(run.config))
+        isolated = runs.build(variants.without_edges(run.config))
         without = self.step(isolated, steps)
         update, bare = (spmd.per_step(spmd.time_updates(x.program, steps)) for x in (run, isolated))
         return (
@@ -222,14 +222,16 @@ class Check:
             kind = "all-reduce" if variant.algorithm.name == "allreduce" else "gossip"
             name = f"{'delayed ' * bool(variant.algorithm.delayed)}{kind} in {variant.wire_dtype}"
             try:
-                run = _built(variant)
+                run = _build_and_validate(variant)
                 seconds = self.step(run, steps)
             except ValueError as error:  # An optimizer may refuse the model only in its first step.
                 console.print(f"{name} cannot run: {error}", soft_wrap=True)
                 continue
             console.print(f"a step of {name} takes {1e3 * seconds:.2f} ms")
             always_sends = all(size for _, size in run.traffic.bytes_by_step)
-            tokens = token_cost.of(variant, run.program.topology) if always_sends else None
+            tokens = (
+                token_cost.cost_of_config(variant, run.program.topology) if always_sends else None
+            )
             advice = variants.flags(config, variant), variants.caveat(config, variant)
             methods.append(verdict.TrainingMethod(name, seconds, tokens, *advice))
         return (
@@ -237,7 +239,7 @@ class Check:
         )
 
 
-def _built(config: ConfigDict) -> Run:
+def _build_and_validate(config: ConfigDict) -> Run:
     run = Experiment(config).build()
     ignored.check(run.config)
     if device_memory.limit():
@@ -271,7 +273,7 @@ def check(
             f"config.engine={config.engine!r} does not use the JAX collectives that jaxdec check "
             "tests; set --config.engine=spmd, or measure MPI links with jaxdec calibrate"
         )
-    run = _built(_with_enough_steps(config, steps))
+    run = _build_and_validate(_with_enough_steps(config, steps))
     if compare and run.program.placement.mesh is None:
         raise ConfigError(
             "--compare needs links, but one device has all nodes; launch it like training"
@@ -320,7 +322,7 @@ def _warn_of_cores() -> None:
 
 def _with_enough_steps(config: ConfigDict, steps: int) -> ConfigDict:
     """Returns a copy of `config` that has batches for `steps` steps and two periods."""
-    config = completed(config).copy_and_resolve_references()
+    config = complete_config(config).copy_and_resolve_references()
     period = config.max_executables * (config.local_steps or 1)
     config.steps = max(config.steps, steps + 2 * period)
     return config

@@ -49,7 +49,7 @@ def _run(arguments: argparse.Namespace) -> None:
         return
     addresses = Addresses(arguments.listen, arguments.address, arguments.websocket)
     with (
-        signals.handled(signal.SIGTERM, signal.default_int_handler),
+        signals.with_handler(signal.SIGTERM, signal.default_int_handler),
         hub.running(addresses, arguments.budget) as server,
     ):
         print(f"the hub runs at {' and '.join(hub.urls())}", flush=True)

@@ -43,7 +43,7 @@ from jaxdec.loop.reporting.throughput import model_flops
 from jaxdec.planning.audit import fitted, spans_hosts, targets
 from jaxdec.planning.runtime import advice, audited, layouts, report, spmd
 from jaxdec.planning.runtime.options import load_of
-from jaxdec.planning.runtime.profile import ENGINES, ModelProfile, Profile, changed, load
+from jaxdec.planning.runtime.profile import ENGINES, ModelProfile, Profile, load, with_overrides
 from jaxdec.run.build import build, objective_of
 from jaxdec.runtime_model.compute import Compute
 from jaxdec.tools import command, config_file, config_flags
@@ -68,10 +68,10 @@ PNG = flags.DEFINE_string(
 )
 
 
-def separated(argv: Sequence[str]) -> list[str]:
+def expand_set_flags(argv: Sequence[str]) -> list[str]:
     """Expands `--set A=1 B=2` to `--set=A=1 --set=B=2`.
 
-    >>> separated(["plan", "--set", "bandwidth=1Gbit/s", "compute_std=0.2", "--nodes=8"])
+    >>> expand_set_flags(["plan", "--set", "bandwidth=1Gbit/s", "compute_std=0.2", "--nodes=8"])
     ['plan', '--set=bandwidth=1Gbit/s', '--set=compute_std=0.2', '--nodes=8']
     """
     found: list[str] = []
@@ -100,14 +100,14 @@ def numbers(given: Sequence[str]) -> list[int]:
     return [int(each) for each in given]
 
 
-def hidden(path: pathlib.Path) -> float:
+def overlap_share(path: pathlib.Path) -> float:
     """Returns the share of the computation that gossip overlaps, by an audit's JSON file.
 
     Raises:
       ConfigError: the file was not written by `jaxdec audit`.
     """
     try:
-        return audited.hidden(json_files.document(path))
+        return audited.overlap_share(json_files.document(path))
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise ConfigError(
             f"--audit={path} cannot be read ({error!r}); jaxdec audit --json=FILE writes such files"
@@ -116,28 +116,32 @@ def hidden(path: pathlib.Path) -> float:
 
 def for_config(profile: Profile, config: ConfigDict, audit: audited.Results | None) -> Profile:
     """Returns the profile with the compute time of the config's batch."""
-    mean, source = profile.compute.mean, profile.compute.source
-    if mean and not profile.batch:
-        source += ", which records no batch size" * (source == Compute().source)
-    elif audit and not mean:
-        mean, source = audited.compute_seconds(audit), "from the audit"
+    seconds, source = profile.compute.mean, profile.compute.source
+    if seconds and not profile.batch:
+        if source == Compute().source:
+            source += ", which records no batch size"
+    elif audit and not seconds:
+        seconds, source = audited.compute_seconds(audit), "from the audit"
     else:
         run = build(variants.only_computing(config, 1), abstract=True)
-        if not mean:
+        if not seconds:
             counts = model_flops(
                 run.program, run.program.abstract_batch(run.program.batch_shapes - 1)
             )
             peak = flops.peak_seconds(counts, str(profile.device))
-            mean = peak / run.settings.mesh.devices_per_node / flops.TYPICAL_MFU
+            seconds = peak / run.settings.mesh.devices_per_node / flops.TYPICAL_MFU
             source = flops.ASSUMPTION
         elif profile.batch and (ratio := spmd.batch_entries(run.program) / profile.batch) != 1:
-            mean, source = ratio * mean, f"{source}, scaled to {ratio:.3g} times its batch size"
-    if not mean:
+            seconds, source = (
+                ratio * seconds,
+                f"{source}, scaled to {ratio:.3g} times its batch size",
+            )
+    if not seconds:
         raise ConfigError(
             f"the peak of device={profile.device!r} or the model's FLOPs are unknown; name a "
             "device such as 'A100', or pass --set compute.mean=SECONDS"
         )
-    compute = dataclasses.replace(profile.compute, mean=mean, source=source)
+    compute = dataclasses.replace(profile.compute, mean=seconds, source=source)
     return dataclasses.replace(profile, compute=compute)
 
 
@@ -151,7 +155,7 @@ def _changes(config: ConfigDict) -> dict[str, str]:
     if changes.keys() & {"compute.mean", "compute_mean"}:  # It is meant for this config.
         changes = {"batch": "null", "compute.source": "from --set"} | changes
     if AUDIT.value is not None:
-        changes = {"hidden": str(hidden(pathlib.Path(AUDIT.value)))} | changes
+        changes = {"hidden": str(overlap_share(pathlib.Path(AUDIT.value)))} | changes
     return changes
 
 
@@ -173,7 +177,7 @@ def _from_file(config: ConfigDict) -> tuple[ConfigDict, Profile]:
 
 def _from_target(config: ConfigDict) -> tuple[ConfigDict, Profile]:
     """Like `_from_file`, for --target. The returned config has the nodes that fill the target."""
-    target = targets.described(str(TARGET.value)).measured(LINK.value, COMPUTE.value)
+    target = targets.describe_target(str(TARGET.value)).measured(LINK.value, COMPUTE.value)
     _refuse_spanning(spans_hosts(config, target))
     per_node = resolve_mesh(config).devices_per_node
     nodes, rest = divmod(len(target.hosts), per_node)
@@ -185,12 +189,12 @@ def _from_target(config: ConfigDict) -> tuple[ConfigDict, Profile]:
     if config.elastic:
         config = fitted(config, target)
     elif nodes != config.nodes:
-        given, config = config, variants.resized(config, nodes)
+        given, config = config, variants.with_node_count(config, nodes)
         added = " ".join(variants.flags(given, config))
         screen().print(f"note: to fill the target, this plan adds {added}", soft_wrap=True)
     name, objective = objective_of(config)
     profile = audited.profile_of(target, nodes, ModelProfile(name, objective.pure.bytes))
-    return config, changed(profile, _changes(config))
+    return config, with_overrides(profile, _changes(config))
 
 
 def _other_variants() -> dict[str, ConfigDict]:
@@ -228,7 +232,7 @@ def main(_: Sequence[str]) -> None:
         nodes = numbers(NODES.value or [str(config.nodes)])
         sent = load_of(config, profile)
         if audit is not None:
-            sent = audited.scheduled(sent, audit)
+            sent = audited.with_send_times(sent, audit)
         profile = for_config(profile, config, audit)
         console = screen()
         is_changed = bool(SET.value or (PROFILE.value and LINK.value))
@@ -252,7 +256,7 @@ def main(_: Sequence[str]) -> None:
         if picture is not None:
             has_workers = engine_table.row(config.engine).has_workers
             mode = config.asynchronous.mode if has_workers else None
-            config = variants.with_gossip(variants.resized(config, nodes[-1]))
+            config = variants.with_gossip(variants.with_node_count(config, nodes[-1]))
             overlap = sent.overlap(profile.engine)
             graph = sent.placed(factories.make_topology(config), network, config.wire_dtype)
             if sent.name == "allreduce":
@@ -263,5 +267,5 @@ def main(_: Sequence[str]) -> None:
 
 def start() -> None:
     """Parses the command line and runs `jaxdec plan`."""
-    sys.argv = separated(sys.argv)
+    sys.argv = expand_set_flags(sys.argv)
     command.start(main, str(__doc__), (command.CONFIG,))

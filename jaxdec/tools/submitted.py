@@ -25,7 +25,7 @@ def save(
 ) -> storage.Path:
     """Copies a sweep's config file and the user's modules to its folder, and returns the copy."""
     code.modules({"task": {"source": (source := task.read(file))}})
-    modules = {name: (path, text) for name, path, text in own_modules.loaded()} | code.found
+    modules = {name: (path, text) for name, path, text in own_modules.loaded_modules()} | code.found
     tasks = {x.task.file or file: x.task.source for x in configs if x.task.source}
     files = {file: source} | dict(modules.values()) | tasks
     sources = {task.absolute(path): text for path, text in files.items()}

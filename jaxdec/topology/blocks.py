@@ -45,7 +45,7 @@ def edges(topology: Topology, phase: int) -> Edges:
         given += np.bincount(source, weight, n) if topology.column_stochastic else weight
         flat_indices.append(nodes * n + source)
         weights.append(weight)
-    return _sorted(np.concatenate(flat_indices), np.concatenate([1.0 - given, *weights]), n)
+    return _sorted_edges(np.concatenate(flat_indices), np.concatenate([1.0 - given, *weights]), n)
 
 
 def messages(topology: Topology, phase: int) -> Edges:
@@ -85,7 +85,9 @@ def width(topology: Topology) -> int:
 
     def is_same(shift: int) -> bool:
         moved = (
-            _sorted((each.receiver + shift) % n * n + (each.source + shift) % n, each.weight, n)
+            _sorted_edges(
+                (each.receiver + shift) % n * n + (each.source + shift) % n, each.weight, n
+            )
             for each in rounds
         )
         return all(are_equal(one, other, _EQUAL) for one, other in zip(rounds, moved, strict=True))
@@ -125,7 +127,7 @@ def blocks(topology: Topology, width: int) -> np.ndarray:
         first = each.receiver < width
         rows[0, phase, each.receiver[first], each.source[first]] = each.weight[first]
     while True:
-        rows = _transformed(rows)
+        rows = _fourier_blocks(rows)
         width = rows.shape[-1]
         smaller = _smallest_divisor(width, functools.partial(_is_circulant, rows))
         if smaller == width:
@@ -133,7 +135,7 @@ def blocks(topology: Topology, width: int) -> np.ndarray:
         rows = rows[..., :smaller, :]  # The blocks are block-circulant too, as for a hypercube.
 
 
-def _sorted(flat_indices: np.ndarray, weights: np.ndarray, n: int) -> Edges:
+def _sorted_edges(flat_indices: np.ndarray, weights: np.ndarray, n: int) -> Edges:
     """Builds sorted `Edges` from flat indices (receiver · n + source), summing duplicates."""
     found, where = np.unique(flat_indices, return_inverse=True)
     summed = np.bincount(where, weights)
@@ -159,7 +161,7 @@ def _smallest_divisor(n: int, is_same: Callable[[int], bool]) -> int:
     return least
 
 
-def _transformed(rows: np.ndarray) -> np.ndarray:
+def _fourier_blocks(rows: np.ndarray) -> np.ndarray:
     """Block-diagonalizes block-circulant matrices by a Fourier transform, and returns the blocks.
 
     `rows` holds the first b rows of each matrix, where b is the block size.

@@ -419,17 +419,17 @@ def rounds_from_matrices(matrices: Sequence[np.ndarray]) -> tuple[Round, ...]:
         sums = matrix.sum(axis=1)
         row = np.abs(sums - 1).argmax()
         off = abs(sums[row] - 1)
-        if off > GIVEN_TOLERANCE and off > _rounding(matrix):
+        if off > GIVEN_TOLERANCE and off > _row_sum_tolerance(matrix):
             raise ValueError(
                 f"matrix {phase} is not stochastic: row {row} sums to {sums[row]}, not 1; "
                 "make rows and columns sum to one, as the Metropolis weights of from_networkx do, "
                 "or for push-sum pass topology.column_stochastic(W / W.sum(0))"
             )
-        rounds.append(exchanges_of(_repaired(matrix)))
+        rounds.append(exchanges_of(_remove_rounding_errors(matrix)))
     return tuple(rounds)
 
 
-def _rounding(matrix: np.ndarray) -> float:
+def _row_sum_tolerance(matrix: np.ndarray) -> float:
     """Returns the tolerance for checking that the rows of a mixing matrix sum to one.
 
     If the weights appear to be rounded to between 2 and 7 decimal places, this is the largest error
@@ -442,7 +442,7 @@ def _rounding(matrix: np.ndarray) -> float:
     return 0.0
 
 
-def _repaired(matrix: np.ndarray) -> np.ndarray:
+def _remove_rounding_errors(matrix: np.ndarray) -> np.ndarray:
     """Removes rounding errors from a mixing matrix.
 
     Negative weights become zero. If a row's off-diagonal weights sum to more than one, they are

@@ -334,7 +334,7 @@ def _is_registered(group: str, options: Any, optimizer: object) -> bool:
     `optimizer`.
     """
     default = optimizer if group == "algorithm" else None
-    return str(options.get("name", default)) in switching.registered(group)
+    return str(options.get("name", default)) in switching.registered_names(group)
 
 
 def _remedy(config: ConfigDict, name: str, value: Any) -> str:

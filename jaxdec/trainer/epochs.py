@@ -21,7 +21,7 @@ from jaxdec.distributed.placement import Placement
 from jaxdec.errors import CheckpointError, ConfigError, warn
 from jaxdec.run.processes import Processes
 from jaxdec.workdir import stored, workdir
-from jaxdec.workdir.base_model import pinned
+from jaxdec.workdir.base_model import with_pinned_revision
 
 
 def steps_for(
@@ -83,7 +83,7 @@ def steps_of_config(text: str, config: ConfigDict, folder: storage.Path | None) 
         raise ConfigError(
             f"--config.epochs={text} needs a built-in dataset; pass --config.steps instead"
         )
-    dataset = factories.make_dataset(pinned(config, folder))
+    dataset = factories.make_dataset(with_pinned_revision(config, folder))
     if isinstance(dataset, PairsDataset):  # Its batch size counts tokens.
         batches = resolve(config).batches(dataset, factories.make_partition(config, dataset))
         return math.ceil(epochs * batches.steps_per_epoch)

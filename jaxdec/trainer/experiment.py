@@ -9,7 +9,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec.config import elastic, factories
-from jaxdec.config.completion import changed, completed, frozen
+from jaxdec.config.completion import complete_config, frozen, with_overrides
 from jaxdec.config.task import Task
 from jaxdec.data.shards import Shards
 from jaxdec.data.sources import UserData
@@ -23,7 +23,7 @@ from jaxdec.run.run import Run
 from jaxdec.topology import changing
 from jaxdec.topology.labels import are_positions, in_order
 from jaxdec.trainer.epochs import steps_for
-from jaxdec.workdir.base_model import pinned
+from jaxdec.workdir.base_model import with_pinned_revision
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,23 +66,23 @@ class Experiment:
         Raises:
           ConfigError: The experiment is invalid on some process, or differs between processes.
         """
-        config = config_for_workdir(completed(self.config), folder, processes)
+        config = config_for_workdir(complete_config(self.config), folder, processes)
         if config.clock.enabled:
-            from jaxdec.engines.simulator.check import checked
+            from jaxdec.engines.simulator.check import apply_preset
 
-            config = changed(config, clock={"method": factories.clock_method(config)})
-            checked(config)
+            config = with_overrides(config, clock={"method": factories.clock_method(config)})
+            apply_preset(config)
         if self.task is not None and self.epochs is not None:
             # Resizing an elastic run must not change its steps, so they count the given batches.
-            fitted = elastic.resized(config, processes)
+            fitted = elastic.resize_to_job(config, processes)
             steps = steps_for(self.epochs, self.task.train, config.batch_size, fitted, processes)
-            config = changed(config, steps=steps)
+            config = with_overrides(config, steps=steps)
         graphs, labels = self._named_graphs()
 
         def make(fitted: ConfigDict, **options: Any) -> Run:
-            fitted = pinned(fitted, folder)
+            fitted = with_pinned_revision(fitted, folder)
             run = build(
-                changed(fitted, lift=self.lift) if self.lift else fitted,
+                with_overrides(fitted, lift=self.lift) if self.lift else fitted,
                 self.task,
                 self.optimizer,
                 outer=self.outer,
@@ -94,11 +94,13 @@ class Experiment:
                 **options,
             )
             if self.lift:  # The workdir stays that of the config.
-                run = dataclasses.replace(run, config=frozen(changed(run.config, lift=fitted.lift)))
+                run = dataclasses.replace(
+                    run, config=frozen(with_overrides(run.config, lift=fitted.lift))
+                )
             return run
 
         for_job = functools.partial(elastic.build_for_job, config, processes, make)
-        run = built(elastic.resized(config, processes), for_job, processes)
+        run = built(elastic.resize_to_job(config, processes), for_job, processes)
         if not (weights := loss_weights.for_mixing(run, graphs, folder)):
             return run
         user_data = run.data.dataset if isinstance(run.data.dataset, UserData) else None

@@ -10,7 +10,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import engines, storage
 from jaxdec.config import ignored
-from jaxdec.config.completion import changed, completed
+from jaxdec.config.completion import complete_config, with_overrides
 from jaxdec.config.task import Data, Lines, Loss, Model, Trainable
 from jaxdec.console import screen, silenced
 from jaxdec.data.sources import EachNode
@@ -295,7 +295,7 @@ def train_and_evaluate(
       TrainingInterruptedError: The process received SIGTERM. The same call resumes the run.
     """
     folder, processes = storage.path(folder), engines.processes_of(world)
-    if (config := completed(config)).mode == "evaluate":
+    if (config := complete_config(config)).mode == "evaluate":
         scores = evaluate_checkpoint(config, folder)
         console_for(processes).print(summary_table(scores))
         return scores
@@ -317,14 +317,16 @@ def simulate(config: ConfigDict, folder: storage.PathLike) -> dict[str, Any]:
     from jaxdec.engines.simulator import check, timing
 
     folder, console = storage.path(folder), screen()
-    config = changed(completed(config), clock={"enabled": True})
-    config = check.resolved(config_for_workdir(config, folder))
+    config = with_overrides(complete_config(config), clock={"enabled": True})
+    config = check.resolve_config(config_for_workdir(config, folder))
     console.print(f"method: {config.clock.method}, on the virtual clock")
     if not config.clock.timing_only:
         return train_and_evaluate(config, folder)
     if (summary := workdir.finished_summary(folder, config)) is None:
         with lock.locked(folder):
             workdir.create(folder, config)
-            workdir.write_json(folder / "summary.json", summary := timing.timed(config, folder))
+            workdir.write_json(
+                folder / "summary.json", summary := timing.simulate_timing(config, folder)
+            )
     console.print(summary_table(summary))
     return summary

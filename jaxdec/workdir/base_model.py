@@ -50,7 +50,7 @@ def read(folder: storage.Path) -> Reference | None:
         raise CheckpointError(f"{folder / FILE} is damaged ({error}); restore it") from error
 
 
-def pinned(config: ConfigDict, folder: storage.Path | None) -> ConfigDict:
+def with_pinned_revision(config: ConfigDict, folder: storage.Path | None) -> ConfigDict:
     """Returns the config with the exact revision of its pretrained model, if it has one.
 
     Without a revision, a run keeps that of its workdir `folder` or of the run that it restores, so

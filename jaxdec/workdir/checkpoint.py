@@ -344,7 +344,7 @@ class InMemory:
 
 def as_stored(state: TrainState, *, is_shared: bool) -> Any:
     """Returns the arrays that a checkpoint of `state` holds."""
-    return empty_arrays.padded(across_nodes.without_copies(state) if is_shared else state)
+    return empty_arrays.replace_empty(across_nodes.without_copies(state) if is_shared else state)
 
 
 def _on_host_if_small(state: Any) -> Any:

@@ -60,7 +60,7 @@ def verify(
     folder = workdir / "checkpoints"
 
     def attempt() -> None:
-        if (name := damaged(workdir, step, models_only=models_only, alone=alone)) is not None:
+        if (name := damaged_file(workdir, step, models_only=models_only, alone=alone)) is not None:
             raise DamagedCheckpointError(
                 f"{folder / str(step)} is damaged: {name} does not match its checksum; to use the "
                 f"previous checkpoint, move that folder out of {folder} and rerun the command"
@@ -69,7 +69,7 @@ def verify(
     retried(f"verifying the checkpoint of step {step} in {folder}", attempt)
 
 
-def damaged(
+def damaged_file(
     workdir: storage.Path, step: int, *, models_only: bool = False, alone: bool = False
 ) -> str | None:
     """Returns the name of a checkpoint file that is missing or fails its checksum, or else None.

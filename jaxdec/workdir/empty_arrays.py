@@ -14,10 +14,10 @@ from jaxdec._typing import PyTree
 _PREFIX = "empty_axes_"
 
 
-def padded(tree: PyTree) -> PyTree:
+def replace_empty(tree: PyTree) -> PyTree:
     """Replaces each empty array by the dict that stands for it in a checkpoint.
 
-    >>> padded({"a": np.zeros((2, 0), np.int8)})["a"]["empty_axes_1"].shape
+    >>> replace_empty({"a": np.zeros((2, 0), np.int8)})["a"]["empty_axes_1"].shape
     (2, 1)
     """
 
@@ -31,10 +31,10 @@ def padded(tree: PyTree) -> PyTree:
     return jax.tree.map(pad, tree)
 
 
-def unpadded(tree: PyTree, make: Callable[[tuple[int, ...], Any], Any] = np.zeros) -> PyTree:
+def restore_empty(tree: PyTree, make: Callable[[tuple[int, ...], Any], Any] = np.zeros) -> PyTree:
     """Replaces each dict that stands for an empty array by `make(shape, dtype)`.
 
-    >>> unpadded(padded([np.zeros((2, 0))]))[0].shape
+    >>> restore_empty(replace_empty([np.zeros((2, 0))]))[0].shape
     (2, 0)
     """
 

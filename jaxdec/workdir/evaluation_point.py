@@ -46,7 +46,7 @@ def _states(names: Collection[str]) -> list[str]:
     return sorted(x for x in owners if all(f"{x}.{field}" in names for field in _FIELDS))
 
 
-def of(y: Any, z: Any, b1: Any) -> Any:
+def model_weights(y: Any, z: Any, b1: Any) -> Any:
     """Returns the model's weights. If the arrays are stacked over nodes, so is `b1`."""
     b1 = b1.reshape(b1.shape + (1,) * (y.ndim - b1.ndim))
     state = optax.contrib.ScheduleFreeState(b1, 0, 0, 0, (), z)

@@ -54,7 +54,7 @@ def initial(statistics: PyTree, shape: tuple[int, ...] = ()) -> Scaled:
     return Scaled(statistics, LossScale(*(np.full(shape, x, np.int32) for x in (FIRST, 0, 0))))
 
 
-def removed(statistics: PyTree) -> PyTree:
+def without_loss_scale(statistics: PyTree) -> PyTree:
     """Returns the model's own statistics."""
     return statistics.statistics if isinstance(statistics, Scaled) else statistics
 

@@ -48,7 +48,7 @@ class TrainState:
 
         def weights(name: str, y: Any) -> Any:
             others = [arrays[each] for each in sources.get(name, ())]
-            return evaluation_point.of(y, *others) if others else y
+            return evaluation_point.model_weights(y, *others) if others else y
 
         return array_names.map_named(weights, {"params": self.params})["params"], self.statistics
 

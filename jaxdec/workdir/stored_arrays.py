@@ -123,11 +123,15 @@ class StoredPoint(StoredArray):
         if self.is_shared:
             return super().read(index)
         z, b1 = self.others
-        return evaluation_point.of(super().read(index), z.read(index), b1.read(index[:1]))
+        return evaluation_point.model_weights(
+            super().read(index), z.read(index), b1.read(index[:1])
+        )
 
     def row(self, i: int, index: Index = ()) -> np.ndarray:
         z, b1 = self.others
-        return np.asarray(evaluation_point.of(super().row(i, index), z.row(i, index), b1.row(i)))
+        return np.asarray(
+            evaluation_point.model_weights(super().row(i, index), z.row(i, index), b1.row(i))
+        )
 
 
 def row_of(x: StoredArray | np.ndarray, i: int, index: Index = ()) -> np.ndarray:
@@ -155,7 +159,7 @@ def open_tree(folders: Sequence[storage.Path]) -> PyTree:
         return StoredArray(folders, x.name, shape, np.dtype(x.dtype))
 
     tree = jax.tree.map(stored, metadata.tree)
-    return empty_arrays.unpadded(tree, functools.partial(StoredArray, folders, "empty"))
+    return empty_arrays.restore_empty(tree, functools.partial(StoredArray, folders, "empty"))
 
 
 def place(read: Callable[[Index], np.ndarray], like: Any) -> Any:

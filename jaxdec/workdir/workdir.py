@@ -13,7 +13,7 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec.config import elastic, serialization, task, used_code
 from jaxdec.config.factories import ALL_REDUCING, differences
-from jaxdec.config.saved_fields import dotted
+from jaxdec.config.saved_fields import by_dotted_name
 from jaxdec.errors import ConfigError, print_warning
 from jaxdec.storage import read_if_exists, retried, write_whole
 from jaxdec.workdir import per_node
@@ -144,7 +144,7 @@ def _check_same_run(workdir: storage.Path, config: ConfigDict) -> None:
         theirs["recalibrate_batches"] = ours["recalibrate_batches"]  # 0 leaves it to the run.
     is_finished = read_summary(workdir) is not None
     ignored = _MAY_CHANGE - set(_FIXED_WHEN_FINISHED) if is_finished else _MAY_CHANGE
-    if found := differences(_compared(theirs, ignored), _compared(ours, ignored)):
+    if found := differences(_comparable_fields(theirs, ignored), _comparable_fields(ours, ignored)):
         remedy = f"{_how_to_resume(workdir, theirs)}, or use another --workdir for a new run"
         if all(each.startswith("steps: ") for each in found):
             remedy = f"to train further, use another --workdir with config.restore={workdir}"
@@ -200,14 +200,14 @@ def _warn_of_changes(workdir: storage.Path, config: ConfigDict) -> None:
 def record_size(workdir: storage.Path, config: ConfigDict) -> None:
     """Updates config.json when a run resumes with another number of nodes or other settings."""
     stored = _json(workdir / "config.json")
-    theirs = dotted(serialization.read(stored))
-    ours = dotted(serialization.fields_of(config))
+    theirs = by_dotted_name(serialization.read(stored))
+    ours = by_dotted_name(serialization.fields_of(config))
     changes = {name: ours[name] for name in _RECORDED if ours[name] != theirs[name]}
     if (stored["nodes"], stored["batch_size"]) != (config.nodes, config.batch_size):
         changes |= {name: ours[name] for name in ("nodes", "batch_size")}
         stored["elastic"] = True
     if changes:
-        write_json(workdir / "config.json", serialization.updated(stored, changes))
+        write_json(workdir / "config.json", serialization.with_changes(stored, changes))
 
 
 def split_path(path: storage.Path) -> tuple[storage.Path, int | None]:
@@ -321,10 +321,12 @@ def _json(path: storage.Path) -> dict[str, Any]:
     return content
 
 
-def _compared(config: dict[str, Any], ignored: Iterable[str] = _MAY_CHANGE) -> dict[str, Any]:
+def _comparable_fields(
+    config: dict[str, Any], ignored: Iterable[str] = _MAY_CHANGE
+) -> dict[str, Any]:
     """Returns a config without the fields that may change when its run is resumed."""
     unused = () if config["clock"]["enabled"] else ("clock.method",)
-    fields = unflatten_dict(dotted(config) | dict.fromkeys((*ignored, *unused)), sep=".")
+    fields = unflatten_dict(by_dotted_name(config) | dict.fromkeys((*ignored, *unused)), sep=".")
     return fields | {"task": used_code.label(config)}
 
 
@@ -333,7 +335,7 @@ def _shape_of(config: dict[str, Any]) -> dict[str, Any]:
     algorithm = {"name": config["algorithm"]["name"]}
     if config["task"]["file"] is not None:
         return {"algorithm": algorithm}  # A custom task may use `config.model` in any way.
-    return {"model": _compared(config)["model"], "algorithm": algorithm}
+    return {"model": _comparable_fields(config)["model"], "algorithm": algorithm}
 
 
 def write_json(path: storage.Path, content: dict[str, Any]) -> None:

@@ -12,7 +12,7 @@ import pytest
 from configs import default, quickstart
 from jaxdec import algorithms, data, models, topology
 from jaxdec.config import factories, settings, validate
-from jaxdec.config.completion import completed
+from jaxdec.config.completion import complete_config
 from jaxdec.data import placeholders
 from jaxdec.data.parallel_text.translation import END, PairsDataset, SentencePairs, Texts
 from jaxdec.errors import ConfigError
@@ -425,7 +425,7 @@ def test_every_field_of_every_name_is_in_the_default_config(section, table, give
 @pytest.mark.parametrize("case", CASES, ids=":".join)
 def test_a_recipe_takes_any_number_of_steps(case):
     config = _config(*case)
-    config = completed(config)
+    config = complete_config(config)
     for config.steps in (*range(1, 200), 2000, 2001, 4000):
         validate._check_fields(config)
 

@@ -6,7 +6,7 @@ import pytest
 
 import jaxdec
 from jaxdec.config import variants
-from jaxdec.config.completion import changed
+from jaxdec.config.completion import with_overrides
 from jaxdec.config.settings import resolve
 from jaxdec.planning import token_cost, verdict
 
@@ -15,7 +15,7 @@ COMPRESSOR = {"consensus_rate": 0.5, "compressor": "top_k", "keep": 1.0}
 
 def config_of(algorithm, **fields):
     fields = {"nodes": 4, "steps": 5000, "schedule": {"warmup_steps": 10}} | fields
-    return changed(jaxdec.default_config(), algorithm=algorithm, **fields)
+    return with_overrides(jaxdec.default_config(), algorithm=algorithm, **fields)
 
 
 def late_step(config):
@@ -75,7 +75,9 @@ def test_gossip_gets_both_options_and_says_whose_settings_it_assumes():
     scaled = variants.with_scaling(config)
     flags = "--config.algorithm.scale_to_nodes=True", "--config.gossip_momentum=0.95"
     assert variants.flags(config, scaled) == flags
-    assert token_cost.of(scaled, resolve(scaled).topology) == token_cost.WITH_MOMENTUM[4]
+    assert (
+        token_cost.cost_of_config(scaled, resolve(scaled).topology) == token_cost.WITH_MOMENTUM[4]
+    )
     assert "settings are all-reduce's" in variants.caveat(config, scaled)
     summed = variants.with_allreduce(scaled)
     assert (summed.gossip_momentum, summed.algorithm.scale_to_nodes) == (None, None)

@@ -89,7 +89,7 @@ def test_augmentation_depends_only_on_the_seed_and_step(memory, tmp_path, monkey
 
 def test_placeholders_have_its_shapes(tmp_path):
     write(tmp_path / "pets")
-    with synthetic.replacing(True):
+    with synthetic.replace_datasets(True):
         random = data.load("pets", tmp_path)
     assert synthetic.is_synthetic(random.train)
     for found in random, data.outline("pets", tmp_path):

@@ -48,13 +48,13 @@ def test_images_of_any_size_mode_and_format_get_their_classes(name, splits, tmp_
     assert (found.classes, len(found.train), len(found.test)) == (3, 15, 6)
     assert_labelled(found.train)
     assert_labelled(found.test)
-    with synthetic.replacing(True):
+    with synthetic.replace_datasets(True):
         random = data.load(name, data_dir, crop=8)
     for each in found, random, data.outline(name, data_dir, crop=8):
         shapes = {x.pixels.take(np.arange(1))["inputs"].shape for x in (each.train, each.test)}
         assert (each.is_cropped, {*shapes, (1, *each.input_shape)}) == (True, {(1, 8, 8, 3)})
     assert data.load(name, data_dir).input_shape == (224, 224, 3)
-    assert name in list(command.listed(data_dir).columns[0].cells)
+    assert name in list(command.dataset_table(data_dir).columns[0].cells)
 
 
 def test_a_fixed_share_of_each_class_is_held_out(tmp_path, capsys):

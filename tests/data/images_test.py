@@ -68,7 +68,7 @@ def test_evaluation_sees_the_centre_of_a_resize_to_256():
     y, x = np.mgrid[:300, :400]
     smooth = np.stack([y / 2, x / 2, (x + y) / 4], axis=-1).astype(np.uint8)
     image = Image.fromarray(smooth)
-    found = images.cropped(image, images.central_box(300, 400, 224 / 256), 224)
+    found = images.crop_and_resize(image, images.central_box(300, 400, 224 / 256), 224)
     resized = image.resize((round(400 * 256 / 300), 256), Image.Resampling.BILINEAR)
     left = (resized.width - 224) // 2
     expected = np.asarray(resized)[16:240, left : left + 224]

@@ -10,7 +10,7 @@ import pytest
 
 import jaxdec
 from jaxdec.config import factories, validate
-from jaxdec.config.completion import changed
+from jaxdec.config.completion import with_overrides
 from jaxdec.config.settings import resolve
 from jaxdec.data import partition
 from jaxdec.data.parallel_text import packed_pairs
@@ -100,7 +100,9 @@ def test_resized_runs_continue_the_rows_of_the_first_one(name, seed):
     dataset, rng = numbered(300, 8, seed).packed(16), random.Random(seed)
 
     def order(start=0, saved=None, **fields):
-        config = changed(jaxdec.default_config(), steps=200, data={"partition": name}, **fields)
+        config = with_overrides(
+            jaxdec.default_config(), steps=200, data={"partition": name}, **fields
+        )
         settings = resolve(config)
         parts = factories.make_partition(config, dataset)
         run = mock.Mock(config=config, settings=settings, dataset=dataset, parts=parts)
@@ -164,13 +166,13 @@ def test_the_pairs_are_packed_once_and_not_for_their_shapes(monkeypatch):
     ],
 )
 def test_rows_that_cannot_be_made_are_refused(fields, message):
-    config = changed(jaxdec.default_config(), data={"name": "synthetic_pairs", "pack": 8})
+    config = with_overrides(jaxdec.default_config(), data={"name": "synthetic_pairs", "pack": 8})
     with pytest.raises(ConfigError, match=message):
-        validate.validate(changed(config, **fields))
+        validate.validate(with_overrides(config, **fields))
 
 
 def test_a_task_with_its_own_data_is_told_that_they_are_not_packed():
-    config = changed(jaxdec.default_config(), data={"pack": 8})
+    config = with_overrides(jaxdec.default_config(), data={"pack": 8})
     own = UserData(numbered(30, 8, seed=0).train, None, config.batch_size, None)
     with pytest.warns(UserWarning, match="data.pack=8 only packs built-in datasets"):
         validate.check_data(config, own)

@@ -158,7 +158,7 @@ def test_processes_on_one_gpu_share_its_memory(hosts, visible, variables, fracti
         monkeypatch.setattr(jax, "config", mock.Mock(values=values, update=values.__setitem__))
         with mock.patch.dict(os.environ, variables, clear=True):
             gpus.claim(views, i)
-        used.append(gpus.claimed(view))
+        used.append(gpus.claimed_gpus(view))
     for i, fraction in enumerate(fractions):
         with mock.patch.dict(os.environ, variables, clear=True):
             gpus.share_memory(used, i)

@@ -10,7 +10,7 @@ import jaxdec
 from configs import default
 from jaxdec.engines.asynchronous.averaging_rate import FIRST_STEPS
 from jaxdec.engines.asynchronous.worker import Worker
-from jaxdec.engines.simulator.timing import timed
+from jaxdec.engines.simulator.timing import simulate_timing
 
 
 def said(f, *args, **kwargs):
@@ -26,7 +26,7 @@ def simulated(steps_per_transfer, steps=2 * FIRST_STEPS, nodes=4, **asynchronous
     config.update(engine="async", nodes=nodes, steps=steps, asynchronous=asynchronous)
     config.update(algorithm={"name": "dsgd"}, topology={"name": "complete_bipartite"})
     config.clock.update(seconds=1.0, bandwidth=1e9, model_bytes=steps_per_transfer * 1e9)
-    return said(timed, config)
+    return said(simulate_timing, config)
 
 
 def test_a_slow_network_is_named_once_with_its_remedies():

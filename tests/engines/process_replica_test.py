@@ -7,7 +7,7 @@ import pytest
 
 from jaxdec.engines.asynchronous.averaging import FlatAverage, PairwiseAverage
 from jaxdec.engines.asynchronous.process_replica import ProcessReplica
-from jaxdec.engines.asynchronous.replica import Replica, moved
+from jaxdec.engines.asynchronous.replica import Replica, apply_average
 from jaxdec.engines.node import NodeModel
 from jaxdec.errors import NotFiniteError
 from tests import ON_GPUS
@@ -40,7 +40,7 @@ def test_an_exchange_is_bitwise_equal_to_that_of_a_replay(wire_dtype, gradients)
     # The traces of earlier versions were recorded with these two separate programs.
     expected = pairing.mean(OWN, pairing.message(OWN, 0), other)
     if gradients:
-        expected = moved(list(np.subtract(OWN, GRADIENT)), OWN, expected)
+        expected = apply_average(list(np.subtract(OWN, GRADIENT)), OWN, expected)
     for kind in (ProcessReplica, Replica):
         np.testing.assert_array_equal(exchange(make(kind, pairing), other, gradients), expected)
 

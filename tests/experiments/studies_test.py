@@ -319,7 +319,7 @@ def test_plan_and_audit_use_the_measured_cost_in_tokens():
     study = MODULES["token_cost"]
     for nodes, layout in (4, study.FOUR), (16, study.SIXTEEN):
         costs = study.costs(study.Cell(study.BASE, layout), studies.Results(study.HERE))
-        assert token_cost.measured(nodes) == pytest.approx(costs.mean(), abs=0.005)
+        assert token_cost.interpolated_cost(nodes) == pytest.approx(costs.mean(), abs=0.005)
         for name, table in (
             (study.RULE, token_cost.SCALED),
             (study.MOMENTUM, token_cost.WITH_MOMENTUM),
@@ -340,7 +340,7 @@ def test_plan_and_audit_use_the_measured_cost_in_tokens():
         costs = study.costs(cell, studies.Results(study.SCALES[cell.scale].folder))
         assert token_cost.DELAYED[nodes] == pytest.approx(costs.mean(), abs=0.005)
     for layout, assumed in (
-        (study.FOUR_INT2, token_cost.measured(4) * token_cost.GOSSIP_IN_FEW_BITS),
+        (study.FOUR_INT2, token_cost.interpolated_cost(4) * token_cost.GOSSIP_IN_FEW_BITS),
         (study.SIXTEEN_INT4, token_cost.ALL_REDUCE_IN_INT4),
     ):
         costs = study.costs(study.Cell(study.BASE, layout), studies.Results(study.HERE))

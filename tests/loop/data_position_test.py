@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 import jaxdec
-from jaxdec.config.completion import changed
+from jaxdec.config.completion import with_overrides
 from jaxdec.config.settings import resolve
 from jaxdec.data.parallel_text.buckets import BucketedNodeBatches
 from jaxdec.data.parallel_text.sentence_pairs import SentencePairs, Texts
@@ -99,7 +99,7 @@ def test_sentence_pairs_keep_their_place_and_their_skips_in_each_bucket():
     dataset.batches = lambda *args: BucketedNodeBatches(pairs, *args[:4], buckets=2)
 
     def order(start=0, saved=None, **fields):
-        settings = resolve(changed(jaxdec.default_config(), steps=20, **fields))
+        settings = resolve(with_overrides(jaxdec.default_config(), steps=20, **fields))
         parts = jaxdec.data.split("iid", np.zeros(480), settings.nodes, seed=0)
         run = mock.Mock(
             settings=settings, dataset=dataset, parts=parts, batch_shapes=(None, None), budget=None

@@ -112,7 +112,7 @@ def test_other_engines_take_a_fixed_number_and_a_workdir_keeps_it(tmp_path):
     assert (chosen["local_steps"], rates) == (3, outer_rates.suggested(4, every=3))
     config = jaxdec.default_config()
     config.local_steps, config.outer.momentum = "auto", 0.1
-    assert automatic.settled(config).local_steps == 16
+    assert automatic.resolve_automatic(config).local_steps == 16
     saved = automatic.as_saved(config, chosen)
     assert (saved.local_steps, saved.outer.momentum) == (3, 0.1)
     assert fit(**exact).model == trained.model

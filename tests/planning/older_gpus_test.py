@@ -46,7 +46,7 @@ def test_the_audit_takes_either_plugin(plugin, monkeypatch):
     [("p100", 16, 18.7), ("rtx2080ti", 11, 53.8), ("v100-16gb", 16, 125), ("t4", 16, 65)],
 )
 def test_an_older_card_has_its_memory_and_its_peak_for_float16(kind, gigabytes, teraflops):
-    chip = targets.described(f"cuda:{kind}:1x1").in_float16().chip
+    chip = targets.describe_target(f"cuda:{kind}:1x1").in_float16().chip
     assert (chip.memory, chip.flops) == (gigabytes * 1e9, teraflops * 1e12)
     assert flops.peak_seconds(flops.Flops(float16=chip.flops), chip.name) == 1
 

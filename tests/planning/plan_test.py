@@ -200,7 +200,7 @@ def test_the_recommended_method_mixes_and_its_flags_select_it(fields, rate, meth
     ids=lambda graph: graph.name,
 )
 def test_a_graph_that_hardly_mixes_has_no_known_cost(graph):
-    assert token_cost.of(config_of({}), graph) is None
+    assert token_cost.cost_of_config(config_of({}), graph) is None
 
 
 @pytest.mark.parametrize(
@@ -297,7 +297,7 @@ def test_a_delayed_step_takes_the_larger_of_computation_and_transfer(transfer, m
 
 def test_gossip_costs_more_on_64_nodes_than_on_16():
     graphs = map(jaxdec.topology.one_peer_exponential, (16, 32, 64))
-    few, between, many = (token_cost.of(config_of({}), graph) for graph in graphs)
+    few, between, many = (token_cost.cost_of_config(config_of({}), graph) for graph in graphs)
     assert many == token_cost.MEASURED[64] > few
     assert between == pytest.approx((few + many) / 2)
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import strategies as st
 
 import jaxdec
-from jaxdec.config.completion import changed, completed
+from jaxdec.config.completion import complete_config, with_overrides
 from jaxdec.run.build import build
 from jaxdec.run.evaluation import eval_batches
 from jaxdec.run.tasks.tracing import make_objective
@@ -77,8 +77,8 @@ def test_tracing_finds_the_losses_that_couple_examples(name):
 @pytest.mark.weekly("imagenet_decentlam", "transformer_wmt14")
 @pytest.mark.parametrize("name", ["gpt2_small", "imagenet_decentlam", "transformer_wmt14"])
 def test_the_built_in_tasks_keep_their_small_test_batches(name):
-    config = completed(importlib.import_module(f"configs.{name}").get_config())
-    run = build(changed(config, lift="simulate"), abstract=True)
+    config = complete_config(importlib.import_module(f"configs.{name}").get_config())
+    run = build(with_overrides(config, lift="simulate"), abstract=True)
     assert eval_batches.coupled_batches(run.program.objective, run.program.batches[-1]) is None
 
 

@@ -49,7 +49,7 @@ class Drawn:
 def described(given, like=None):
     """Returns the record that `fit` would save, or compare with the saved record `like`."""
     with jax.numpy_rank_promotion("allow"):
-        found = record.of_run(arguments.parse(**given).build(), like or record.Identity())
+        found = record.run_identity(arguments.parse(**given).build(), like or record.Identity())
     return record.Identity.from_json(json.loads(json.dumps(vars(found))))
 
 

@@ -5,4 +5,4 @@ from jaxdec.tools import replay
 
 def differences(run, traces):
     """Returns a message for each model that differs at the first step with a wrong checksum."""
-    return next(filter(None, (replay.mismatches(*x) for x in replay.replayed(run, traces))), [])
+    return next(filter(None, (replay.mismatches(*x) for x in replay.replay_run(run, traces))), [])

@@ -12,10 +12,10 @@ import jaxdec
 from jaxdec.engines.asynchronous.replica import NodeModel, Replica
 from jaxdec.engines.simulator.ad_psgd import AdPsgd, Cluster, TimingOnlyReplica, no_gradient
 from jaxdec.engines.simulator.baselines import ParameterServer, allreduce_ends, dpsgd_ends
-from jaxdec.engines.simulator.check import resolved
+from jaxdec.engines.simulator.check import resolve_config
 from jaxdec.engines.simulator.clock import PRESETS, Clock, GradientTimes, NicQueues
-from jaxdec.engines.simulator.statistics import GradientStatistics, gap, mixing, odds
-from jaxdec.engines.simulator.timing import timed
+from jaxdec.engines.simulator.statistics import GradientStatistics, gap, mean_mixing_matrix, odds
+from jaxdec.engines.simulator.timing import simulate_timing
 from jaxdec.errors import ConfigError, TrainingDivergedError
 from jaxdec.runtime_model.compute import Compute
 from jaxdec.runtime_model.network import Link, Network
@@ -298,10 +298,10 @@ def test_draws_have_their_mean_spread_and_pauses():
 def test_the_mean_mixing_matrix_and_its_gap():
     """On a ring of four, p = 1/4 an edge: λ₂(Σ p L) = 1/2, and ρ = 3/4."""
     asks = _pairs(jaxdec.topology.ring(4))
-    assert gap(mixing(odds(asks), 4)) == pytest.approx(0.25)
+    assert gap(mean_mixing_matrix(odds(asks), 4)) == pytest.approx(0.25)
     compute = GradientTimes(4, Compute(1.0, 0.5))
     _, course = _timed(4, asks, 4 * 4000, compute=compute, latency=0.1)
-    W = mixing(course.meetings, 4)
+    W = mean_mixing_matrix(course.meetings, 4)
     np.testing.assert_allclose(W.sum(axis=1), 1)
     assert gap(W) == pytest.approx(0.25, abs=0.01)
 
@@ -312,9 +312,11 @@ def test_the_gap_of_many_workers_needs_no_dense_matrix(monkeypatch):
     ring = {(i, (i + 1) % n): 1 for i in range(n)}
     cube = {(i, i | 2**k): 1 for i in range(n) for k in range(13) if not i & 2**k}
     monkeypatch.delattr(np.linalg, "eigvalsh")
-    assert gap(mixing(ring, n)) == pytest.approx(2 * np.sin(np.pi / n) ** 2 / n, rel=1e-4, abs=0)
-    assert gap(mixing(cube, n)) == pytest.approx(1 / len(cube), rel=1e-6)
-    assert gap(mixing({(0, 1): 1}, n)) == 0
+    assert gap(mean_mixing_matrix(ring, n)) == pytest.approx(
+        2 * np.sin(np.pi / n) ** 2 / n, rel=1e-4, abs=0
+    )
+    assert gap(mean_mixing_matrix(cube, n)) == pytest.approx(1 / len(cube), rel=1e-6)
+    assert gap(mean_mixing_matrix({(0, 1): 1}, n)) == 0
 
 
 @pytest.mark.weekly("allreduce")
@@ -356,11 +358,13 @@ def test_synchronous_models_are_those_of_the_trainer(tmp_path):
 
 def test_presets_override_the_fields_that_they_are_about():
     fields = {"clock.preset": "slow_worker_10x", "steps": 200}
-    plain, slow = (timed(asynchronous_config(**SGD, **each)) for each in ({"steps": 200}, fields))
+    plain, slow = (
+        simulate_timing(asynchronous_config(**SGD, **each)) for each in ({"steps": 200}, fields)
+    )
     assert slow["gradients_per_virtual_second_workers"][0] == pytest.approx(1.0, rel=0.1)
     assert plain["gradients_per_virtual_second_workers"][0] == pytest.approx(10.0)
     for preset, overrides in PRESETS.items():
-        found = resolved(asynchronous_config(**SGD, **{"clock.preset": preset}))
+        found = resolve_config(asynchronous_config(**SGD, **{"clock.preset": preset}))
         assert {name: found[name.split(".")[0]][name.split(".")[1]] for name in overrides} == (
             overrides
         )
@@ -370,7 +374,7 @@ def test_measured_seconds_are_taken_from_a_file(tmp_path):
     np.savetxt(tmp_path / "seconds.txt", [0.5, 1.5])
     np.save(tmp_path / "seconds.npy", np.array([0.5, 1.5]))
     for name in ("seconds.txt", "seconds.npy"):
-        summary = timed(
+        summary = simulate_timing(
             asynchronous_config(**ALLREDUCE, steps=10, **{"clock.measured": f"{tmp_path}/{name}"})
         )
         assert summary["virtual_seconds"] == pytest.approx(10 * 1.5, rel=0.01)
@@ -430,7 +434,7 @@ def test_divergence_is_named(tmp_path):
 )
 def test_bad_configs_are_refused(overrides, message):
     with pytest.raises(ConfigError, match=message):
-        timed(asynchronous_config(**SGD | overrides))
+        simulate_timing(asynchronous_config(**SGD | overrides))
 
 
 @pytest.mark.parametrize("content", ["", "1.0\nx", "1.0\n-2.0", "1 2\n3 4", "nan"])
@@ -439,7 +443,7 @@ def test_a_file_without_seconds_is_named(content, tmp_path):
     path = tmp_path / "seconds.txt"
     path.write_text(content)
     with pytest.raises(ConfigError, match=r"config.clock.measured: .*seconds.txt"):
-        timed(asynchronous_config(**SGD, **{"clock.measured": str(path)}))
+        simulate_timing(asynchronous_config(**SGD, **{"clock.measured": str(path)}))
 
 
 def test_the_command_prints_a_table_or_one_line(tmp_path):

@@ -12,7 +12,7 @@ import pytest
 
 from configs import gpt2_small, quickstart
 from jaxdec.config import spanning, variants
-from jaxdec.config.completion import changed
+from jaxdec.config.completion import with_overrides
 from jaxdec.config.validate import validate
 from jaxdec.distributed import autotuning, hosts
 from jaxdec.errors import ConfigError
@@ -42,7 +42,7 @@ RING = {"topology": {"name": "alternating_exponential_ring", "local": 2}, "mesh"
     ],
 )
 def test_the_printed_flags_give_a_valid_config_for_the_hosts(fields, sizes, expected):
-    config = changed(FAST, **fields)
+    config = with_overrides(FAST, **fields)
     text = spanning.problem(config, sizes)
     for name, value in re.findall(r"--config\.(\S+)=(\S+)", text):
         value = int(value) if value.isdigit() else {"None": None}.get(value, value)
@@ -56,11 +56,11 @@ def test_the_printed_flags_give_a_valid_config_for_the_hosts(fields, sizes, expe
 def test_launch_and_audit_name_the_flags_if_there_are_too_few_gpus():
     flags = "--config.nodes=4 --config.batch_size=480 --config.mesh.data=1 --config.accumulate=5"
     with pytest.raises(ConfigError, match=flags):
-        job_shape.of(FAST, hosts=4, gpus=1)
+        job_shape.shape_of_job(FAST, hosts=4, gpus=1)
     with pytest.raises(ConfigError, match=flags):
         build_for(FAST, dataclasses.replace(targets.find("cpu:4"), platform="cuda"))
     with pytest.warns(UserWarning, match="spans hosts.*--config.nodes=8"):
-        assert job_shape.of(FAST, gpus=2).hosts == 8
+        assert job_shape.shape_of_job(FAST, gpus=2).hosts == 8
 
 
 def test_a_run_looks_at_hosts_and_not_at_processes(monkeypatch):
@@ -69,7 +69,7 @@ def test_a_run_looks_at_hosts_and_not_at_processes(monkeypatch):
     monkeypatch.setattr(jax, "process_count", lambda: 4)
     monkeypatch.setattr(jax, "device_count", lambda: 4)
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
-    config = changed(quickstart.get_config(), nodes=2, mesh={"data": 2})
+    config = with_overrides(quickstart.get_config(), nodes=2, mesh={"data": 2})
     monkeypatch.setattr(hosts, "_hostnames", list("aabb"))
     validate(config)
     monkeypatch.setattr(hosts, "_hostnames", list("abcd"))
@@ -150,12 +150,12 @@ def test_cards_that_differ_only_in_their_clocks_autotune_alone(clocks, given, ad
 
 @pytest.mark.parametrize(("count", "accumulate"), [(2, 10), (3, 8), (4, 5)])
 def test_the_recipe_for_workstations_keeps_its_batch_on_fewer_hosts(count, accumulate):
-    target = targets.described(f"cuda:rtx4090:{count}x1")
+    target = targets.describe_target(f"cuda:rtx4090:{count}x1")
     config = fitted(gpt2_small.get_config("workstations"), target)
     settings, _ = validate(config, abstract=True)
     assert (settings.nodes, settings.batch_size, settings.accumulate) == (count, 480, accumulate)
 
 
 def test_the_recipe_for_ethernet_is_what_the_verdict_recommends_for_gossip_in_int2():
-    summed = changed(FAST, wire_dtype="int2", algorithm={"b2": 0.95})
+    summed = with_overrides(FAST, wire_dtype="int2", algorithm={"b2": 0.95})
     assert variants.flags(variants.with_scaling(summed), gpt2_small.get_config("ethernet")) == ()

@@ -16,7 +16,7 @@ from experiments.wait_free import run as experiment
 from experiments.wait_free.run import swift
 from jaxdec.engines.simulator import wait_free_workers
 from jaxdec.engines.simulator.clock import GradientTimes
-from jaxdec.engines.simulator.timing import timed
+from jaxdec.engines.simulator.timing import simulate_timing
 from jaxdec.errors import ConfigError
 from jaxdec.runtime_model.compute import Compute
 from jaxdec.trainer.trainer import simulate
@@ -234,7 +234,7 @@ def test_compare_and_simulate_run_wait_free_workers(tmp_path):
     config.topology.name, config.clock.model_bytes = "ring", 100.0
     assert simulate(config, tmp_path)["bytes_per_gradient"] == pytest.approx(200)
     with pytest.raises(ConfigError, match="timing without training"):
-        timed(config)
+        simulate_timing(config)
 
 
 @pytest.mark.slow

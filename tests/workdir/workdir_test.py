@@ -61,7 +61,7 @@ def test_the_only_checkpoint_is_not_given_up(stopped):
 def test_checksums_go_with_their_checkpoints(stopped):
     names = sorted(path.name for path in (stopped / checksums.FOLDER).iterdir())
     assert names == ["3.0.json", "6.0.json"]
-    assert checksums.damaged(stopped, 6) is None
+    assert checksums.damaged_file(stopped, 6) is None
 
 
 @pytest.mark.slow

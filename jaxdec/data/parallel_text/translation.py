@@ -114,7 +114,7 @@ def splits(name: str, data_dir: pathlib.Path) -> list[prepared.Split] | None:
             split: sum(path.stat().st_size for path in folder.glob(f"{split}.*")) for split in pairs
         }
     except (OSError, KeyError, json.JSONDecodeError) as error:
-        raise prepared.damaged(name, folder, data_dir, error) from error
+        raise prepared.damaged_error(name, folder, data_dir, error) from error
     holds = {split: f"{count:,} sentence pairs" for split, count in pairs.items()}
     if dropped:
         holds["train"] += f"\n{dropped:,} more are dropped, because {_WHY_DROPPED}"
@@ -179,13 +179,13 @@ def load(name: str, data_dir: pathlib.Path, languages: tuple[str, str]) -> Trans
     """
     folder = data_dir.expanduser() / name
     if not folder.is_dir():
-        raise prepared.missing(name, data_dir)
+        raise prepared.missing_error(name, data_dir)
     try:
         return _read(folder, languages)
     except DataError:
         raise
     except (OSError, ValueError, KeyError, RuntimeError, zipfile.BadZipFile) as error:
-        raise prepared.damaged(name, folder, data_dir, error) from error
+        raise prepared.damaged_error(name, folder, data_dir, error) from error
 
 
 def lines(path: pathlib.Path) -> Iterator[str]:

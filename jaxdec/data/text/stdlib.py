@@ -146,7 +146,7 @@ def _metadata(data_dir: pathlib.Path, key: str) -> Any:
     try:
         return json.loads((folder / METADATA).read_text())[key]
     except (OSError, ValueError, KeyError) as error:
-        raise prepared.damaged("stdlib", folder, data_dir, error) from error
+        raise prepared.damaged_error("stdlib", folder, data_dir, error) from error
 
 
 def _is_stored(data_dir: pathlib.Path, split: str, files: Iterable[tuple[str, np.ndarray]]) -> bool:
@@ -194,14 +194,14 @@ def load(data_dir: pathlib.Path, context: int = 256) -> Dataset:
         raise DataError(f"data.context={context} must be at least 1")
     folder = data_dir.expanduser() / FOLDER
     if not folder.is_dir():
-        raise prepared.missing("stdlib", data_dir)
+        raise prepared.missing_error("stdlib", data_dir)
     about = _metadata(data_dir, "splits")
     windows = {}
     for split in ("train", "test"):
         try:
             stream = _stream(folder / f"{split}.bin", about[split])
         except (OSError, ValueError) as error:
-            raise prepared.damaged("stdlib", folder, data_dir, error) from error
+            raise prepared.damaged_error("stdlib", folder, data_dir, error) from error
         ends = np.array(about[split]["ends"])
         windows[split] = tokens.Windows(stream, ends, context)
         if len(windows[split]) == 0:

@@ -183,10 +183,12 @@ def _unread(train: list[pathlib.Path], test: list[pathlib.Path]) -> str:
     Raises:
       DataError: Another token file has the name of a split that is read.
     """
-    read = {split_names.parsed(x[0].name).split: x[0] for x in (test, train) if x[0].exists()}
+    read = {split_names.parse_name(x[0].name).split: x[0] for x in (test, train) if x[0].exists()}
     others = []
     for path in sorted(set(train[0].parent.glob("[!.]*")) - {*train, *test}):
-        split = split_names.parsed(path.name).split if _TOKEN_FILE.fullmatch(path.name) else None
+        split = (
+            split_names.parse_name(path.name).split if _TOKEN_FILE.fullmatch(path.name) else None
+        )
         if split in read:
             raise DataError(
                 f"{path} would be left out, because {read[split].name} is read instead; move it "

@@ -67,14 +67,17 @@ def find(source: pathlib.Path) -> dict[str, list[ImageFile]]:
         elif split in folders:
             held_out = _in_classes(folders[split])
     if not held_out:
-        train, held_out = _divided(train)
+        train, held_out = _hold_out(train)
         if not held_out:
             raise DataError(f"--source={source} has one image per class; add some to hold out")
         print(
             f"{source} has no held-out images in class folders, so a fixed random "
             f"{_HELD_OUT:.0%} of each class is held out"
         )
-    return {"train": ordered("train", train), "validation": ordered("validation", held_out)}
+    return {
+        "train": in_tfds_order("train", train),
+        "validation": in_tfds_order("validation", held_out),
+    }
 
 
 def _split_folders(root: pathlib.Path) -> dict[str, pathlib.Path]:
@@ -83,8 +86,8 @@ def _split_folders(root: pathlib.Path) -> dict[str, pathlib.Path]:
     A class may be called "train" too. It then has no subfolders, and other classes beside it.
     """
     folders = _subfolders(root)
-    splits = {x: split for x in folders if (split := split_names.parsed(x.name).split)}
-    are_plain = all(x in splits and split_names.parsed(x.name).is_plain for x in folders)
+    splits = {x: split for x in folders if (split := split_names.parse_name(x.name).split)}
+    are_plain = all(x in splits and split_names.parse_name(x.name).is_plain for x in folders)
     if not (are_plain or any(map(_subfolders, splits))):
         return {}
     found = {split: folder for folder, split in splits.items()}
@@ -102,13 +105,13 @@ def _subfolders(folder: pathlib.Path) -> list[pathlib.Path]:
 
 def _in_classes(folder: pathlib.Path) -> list[ImageFile]:
     with TaskProgress(f"listing {folder}").showing() as show:
-        return list(listed(folder, show, known={}))
+        return list(list_images(folder, show, known={}))
 
 
-def _divided(files: Iterable[ImageFile]) -> tuple[list[ImageFile], list[ImageFile]]:
+def _hold_out(files: Iterable[ImageFile]) -> tuple[list[ImageFile], list[ImageFile]]:
     """Holds out a share of each class, and at least one image of a class that has several."""
     train, held_out = [], []
-    shuffled = sorted(ordered("held out", files), key=lambda file: file.class_name)
+    shuffled = sorted(in_tfds_order("held out", files), key=lambda file: file.class_name)
     for _, group in itertools.groupby(shuffled, lambda file: file.class_name):
         first, *others = group
         count = max(1, round(_HELD_OUT * (len(others) + 1)))
@@ -117,7 +120,7 @@ def _divided(files: Iterable[ImageFile]) -> tuple[list[ImageFile], list[ImageFil
     return train, held_out
 
 
-def ordered(split: str, files: Iterable[ImageFile]) -> list[ImageFile]:
+def in_tfds_order(split: str, files: Iterable[ImageFile]) -> list[ImageFile]:
     """Returns images in the random order in which TFDS would store them in a split."""
     return sorted(files, key=lambda file: (record_writer.position(split, file.name), file))
 
@@ -177,7 +180,7 @@ def digest(found: Mapping[str, Sequence[ImageFile]]) -> str:
     return hashed.hexdigest()
 
 
-def listed(
+def list_images(
     folder: pathlib.Path, show: Callable[[float], None], known: Mapping[str, str]
 ) -> Iterator[ImageFile]:
     """Lists class folders, and the images beside them whose class is `known` by their name."""

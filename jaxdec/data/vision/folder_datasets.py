@@ -105,7 +105,7 @@ def write(
     labels = {name: i for i, name in enumerate(class_folders.classes(source, found))}
 
     def read(split: str, file: ImageFile) -> dict[str, Any]:
-        with images.naming(file.place):
+        with images.name_image_in_errors(file.place):
             image = edit(file.read())
             if max_side is not None and split == "train":
                 image = images.shrunk(image, max_side)
@@ -126,4 +126,4 @@ def max_side_of(name: str, data_dir: pathlib.Path) -> int | None:
     try:
         return json.loads((folder / SHRUNK).read_text())["max_side"]
     except (OSError, ValueError, KeyError) as error:
-        raise prepared.damaged(name, folder, data_dir, error) from error
+        raise prepared.damaged_error(name, folder, data_dir, error) from error

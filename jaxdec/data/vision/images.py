@@ -132,7 +132,7 @@ def reason(error: Exception) -> str:
 
 
 @contextlib.contextmanager
-def naming(image: str) -> Iterator[None]:
+def name_image_in_errors(image: str) -> Iterator[None]:
     """Turns an error of decoding into a `DataError` that names the image."""
     try:
         yield
@@ -167,7 +167,7 @@ def sides(encoded: bytes) -> tuple[int, int]:
     return height, width
 
 
-def cropped(image: "Image.Image", box: Box, size: int) -> np.ndarray:
+def crop_and_resize(image: "Image.Image", box: Box, size: int) -> np.ndarray:
     """Crops an image to `box` and resizes it to uint8 [size, size, 3]."""
     return np.asarray(image.resize((size, size), Image.Resampling.BILINEAR, box=box))
 
@@ -175,7 +175,7 @@ def cropped(image: "Image.Image", box: Box, size: int) -> np.ndarray:
 def random_crop(encoded: bytes, size: int, rng: np.random.Generator, is_fast: bool) -> np.ndarray:
     """Returns an `inception_box` of an image file as uint8 [size, size, 3], mirrored half the time.
 
-    The pixels are those of `cropped`. With `is_fast`, they may be rounded differently.
+    The pixels are those of `crop_and_resize`. With `is_fast`, they may be rounded differently.
     """
     height, width = sides(encoded)
     box = left, upper, right, lower = inception_box(height, width, rng)

@@ -82,8 +82,8 @@ class Records:
 
         folder = newest(tfds_name, data_dir)
         if folder is None:
-            raise prepared.missing(name, data_dir)
-        self._damaged = functools.partial(prepared.damaged, name, folder, data_dir)
+            raise prepared.missing_error(name, data_dir)
+        self._damaged = functools.partial(prepared.damaged_error, name, folder, data_dir)
         self.place = f"the {split} split of {name}"
         builder = builder_at(name, folder, data_dir)
         info = builder.info
@@ -112,7 +112,7 @@ class Records:
 
         def record(index: int) -> dict[str, Any]:
             try:
-                return _parsed(self._source[index], tf_example_pb2.Example)
+                return _parse_example(self._source[index], tf_example_pb2.Example)
             except Exception as error:  # RuntimeError of array_record, DecodeError of protobuf, ...
                 raise ValueError(f"record {index} of {self.place}: {error}") from error
 
@@ -136,7 +136,7 @@ class Records:
         return values
 
 
-def _parsed(record: bytes, example_type: Any) -> dict[str, Any]:
+def _parse_example(record: bytes, example_type: Any) -> dict[str, Any]:
     """Returns the first value of each feature of a serialized tf.Example."""
     if not record:  # array_record returns this for a file that is truncated at its first block
         raise ValueError("a record is empty")
@@ -152,7 +152,7 @@ def info(name: str, tfds_name: str, data_dir: pathlib.Path) -> Any:
     """Returns the `DatasetInfo` of a prepared dataset."""
     folder = newest(tfds_name, data_dir)
     if folder is None:
-        raise prepared.missing(name, data_dir)
+        raise prepared.missing_error(name, data_dir)
     return builder_at(name, folder, data_dir).info
 
 
@@ -163,7 +163,7 @@ def builder_at(name: str, folder: pathlib.Path, data_dir: pathlib.Path) -> Any:
     try:
         return tfds.builder_from_directory(folder)
     except Exception as error:  # ParseError, DatasetInfoFileError, ...
-        raise prepared.damaged(name, folder, data_dir, error) from error
+        raise prepared.damaged_error(name, folder, data_dir, error) from error
 
 
 def splits(

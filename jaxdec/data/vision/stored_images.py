@@ -79,7 +79,7 @@ class Crop:
             return images.random_crop(encoded, self.size, rng, self.max_side is not None)
         image = images.decode(encoded)
         box = images.central_box(image.height, image.width, self.centre)
-        return images.cropped(image, box, self.size)
+        return images.crop_and_resize(image, box, self.size)
 
 
 class StoredImages(IndexableSplit):
@@ -149,7 +149,7 @@ class StoredImages(IndexableSplit):
         found = self._source.take(indices)
         inputs = np.empty((len(indices), *self.decoder.shape), np.uint8)
         for row, record in enumerate(found):
-            with images.naming(self._name(indices[row], record)):
+            with images.name_image_in_errors(self._name(indices[row], record)):
                 inputs[row] = self.decoder(record.get(self._image, b""), rngs[row])
         if self._standardizes:
             inputs = images.standardize(inputs, self.decoder.mean, self.decoder.deviation)

@@ -69,11 +69,11 @@ def _read(path: Any, count: int) -> Iterator[bytes]:
     """Yields the first `count` records of a file. Each has a length, and then its bytes."""
     with open(path, "rb") as file:
         for index in range(count):
-            verified = functools.partial(_verified, file, index)
+            verified = functools.partial(_read_verified, file, index)
             yield verified(*_LENGTH.unpack(verified(_LENGTH.size)))
 
 
-def _verified(file: BinaryIO, index: int, size: int) -> bytes:
+def _read_verified(file: BinaryIO, index: int, size: int) -> bytes:
     """Reads some bytes of the record `index`, and compares the checksum that follows them."""
     content = file.read(size)
     crc = google_crc32c.value(content)

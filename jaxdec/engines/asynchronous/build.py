@@ -18,7 +18,7 @@ from jaxdec.data.streams import StreamEndedError
 from jaxdec.engines.asynchronous import shared_data
 from jaxdec.engines.asynchronous.averaging import FlatAverage, PairwiseAverage
 from jaxdec.engines.asynchronous.group import Group
-from jaxdec.engines.asynchronous.replica import Replica, Update, exchanged
+from jaxdec.engines.asynchronous.replica import Replica, Update, averaged_part
 from jaxdec.engines.asynchronous.shardings import Sharding
 from jaxdec.engines.asynchronous.worker import Cuts, Endpoint, GradientRecord, Worker
 from jaxdec.engines.node import GradientFn, NodeModel, update_keywords
@@ -152,7 +152,9 @@ def first_batch(run_data: RunData) -> data.Batch:
 
 def model_bytes(program: Program) -> int:
     """Returns the number of bytes that a worker sends to transfer its model to one neighbour."""
-    sent = exchanged(program.model.params, program.model.statistics, program.settings.shared_state)
+    sent = averaged_part(
+        program.model.params, program.model.statistics, program.settings.shared_state
+    )
     return pairwise_average(program.settings).nbytes(sent)
 
 

@@ -31,7 +31,7 @@ class _InTurns(Placement):
             return node.on_host(lifted(*own))
 
         def in_turns(*args: PyTree) -> PyTree:
-            return node.concatenated([of_node(i, args) for i in range(self.n)])
+            return node.concatenate_nodes([of_node(i, args) for i in range(self.n)])
 
         return in_turns
 

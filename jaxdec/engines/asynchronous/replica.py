@@ -15,7 +15,7 @@ from jaxdec.config.factories import UPDATES
 from jaxdec.engines.asynchronous.averaging import PLAIN, FlatAverage, PairwiseAverage
 from jaxdec.engines.node import NodeModel
 from jaxdec.errors import NotFiniteError
-from jaxdec.models.adapters.base import picked, replaced
+from jaxdec.models.adapters.base import pick_leaves, replace_leaves
 
 # (gradient, optimizer state, parameters, step[, count]) → (parameters, optimizer state).
 Update = Callable[..., tuple[PyTree, PyTree]]
@@ -96,13 +96,13 @@ class Cut(NamedTuple):
     events: Events  # Those since the previous global snapshot. The last is this snapshot.
 
 
-def exchanged(params: PyTree, statistics: PyTree, shared: Collection[str]) -> PyTree:
+def averaged_part(params: PyTree, statistics: PyTree, shared: Collection[str]) -> PyTree:
     """Returns what workers average: the parameters, and the `shared` state if there is any."""
-    return (params, picked(statistics, shared)) if shared else params
+    return (params, pick_leaves(statistics, shared)) if shared else params
 
 
 @jax.jit
-def moved(params: PyTree, snapshot: PyTree, mean: PyTree) -> PyTree:
+def apply_average(params: PyTree, snapshot: PyTree, mean: PyTree) -> PyTree:
     """Applies a pairwise model average without losing gradient updates made in the meantime.
 
     `params` are the current parameters. `snapshot` holds the earlier ones that were sent to the
@@ -118,10 +118,10 @@ def moved(params: PyTree, snapshot: PyTree, mean: PyTree) -> PyTree:
 def _moved_by_mean(
     pairing: PairwiseAverage, params: PyTree, held: PyTree, sent: PyTree, other: PyTree
 ) -> PyTree:
-    return moved(params, held, pairing.mean(held, sent, other))
+    return apply_average(params, held, pairing.mean(held, sent, other))
 
 
-def updated(
+def apply_gradient(
     update: Update,
     shared: Collection[str],
     model: NodeModel,
@@ -135,12 +135,12 @@ def updated(
     Exchanges may meanwhile have changed the `shared` ones. `update` also gets the `counters`.
     """
     if shared:
-        changed = (picked(each, shared) for each in (after, before, model.statistics))
-        after = replaced(after, moved(*changed))
+        changed = (pick_leaves(each, shared) for each in (after, before, model.statistics))
+        after = replace_leaves(after, apply_average(*changed))
     return NodeModel(*update(grads, model.opt_state, model.params, *counters), after)
 
 
-def averaged(
+def finish_exchange(
     pairing: PairwiseAverage,
     shared: Collection[str],
     model: NodeModel,
@@ -150,12 +150,12 @@ def averaged(
 ) -> NodeModel:
     """Ends an exchange. `has_changed` is whether `model` may differ from its snapshot `own`."""
     if has_changed:
-        current = exchanged(model.params, model.statistics, shared)
+        current = averaged_part(model.params, model.statistics, shared)
         mean = _moved_by_mean(pairing, current, own.held, own.params, other)
     else:
         mean = pairing.mean(own.held, own.params, other)
     params, state = mean if shared else (mean, {})
-    return model._replace(params=params, statistics=replaced(model.statistics, state))
+    return model._replace(params=params, statistics=replace_leaves(model.statistics, state))
 
 
 class ModelCopy(NamedTuple):
@@ -235,11 +235,11 @@ class Replica:
         self._compile_averaging()
 
     @property
-    def _exchanged(self) -> PyTree:
-        return exchanged(self._model.params, self._model.statistics, self._shared)
+    def _averaged_part(self) -> PyTree:
+        return averaged_part(self._model.params, self._model.statistics, self._shared)
 
     def _compile_averaging(self) -> None:
-        params = self._exchanged
+        params = self._averaged_part
         sent = self._pairing.message(params, 0)
         self._is_finite(params, sent)
         jax.block_until_ready(self._pairing.mean(params, sent, sent))
@@ -250,7 +250,7 @@ class Replica:
 
         The result gives the shapes and dtypes of the buffers that receive a neighbour's model.
         """
-        return self._message(self._exchanged, 0)
+        return self._message(self._averaged_part, 0)
 
     def _message(self, params: PyTree, exchange: int) -> PyTree:
         return self._pairing.message(params, exchange)
@@ -272,7 +272,7 @@ class Replica:
         return is_flat and not (self._exchanging or self._pairing.is_random)
 
     def _snapshot(self, exchange: int) -> Snapshot:
-        params = self._exchanged
+        params = self._averaged_part
         return Snapshot(self._message(params, exchange), self._version, params)
 
     def read(self, number: int) -> NodeModel:
@@ -301,7 +301,9 @@ class Replica:
             self._prepared = None  # Frees its memory before the update needs more.
             counters = [step, self._gradients] if self._passes_count else [step]
             changes = grads, self._as_read, statistics
-            self._model = updated(self._update, self._shared, self._model, *changes, *counters)
+            self._model = apply_gradient(
+                self._update, self._shared, self._model, *changes, *counters
+            )
             self._is_computing = False
             self._changed_params()
             self._gradients += 1
@@ -384,13 +386,13 @@ class Replica:
         with self._changed:
             self.events.add("average", exchange)
             has_changed = self._version != own.version
-            self._model = averaged(
+            self._model = finish_exchange(
                 self._pairing, self._shared, self._model, own, other, has_changed
             )
             self.averages += 1
             self._end()
             self._changed_params()
-            return self._exchanged
+            return self._averaged_part
 
     def _is_finite(self, params: PyTree, message: PyTree) -> bool:
         return bool(self._pairing.is_finite(params, message))

@@ -56,7 +56,7 @@ class AsyncReporter(Reporter):
         self._watches_shares = not self.progress.rotates
         self._rate = AveragingRate(self._n, self._settings.asynchronous.mode)
         is_apart = isinstance(self._run.processes, Threads)
-        self._stacked = node.stacked_on_host if is_apart else node.stacked
+        self._stacked = node.stacked_on_host if is_apart else node.stack_models
         self._first = list(self.progress.gradients)
         self.stopped_at: int | None = None
         self._window: list[GradientRecord] = []
@@ -89,7 +89,7 @@ class AsyncReporter(Reporter):
         for _ in range(len(self.records)):
             record = self.records.popleft()
             if self.progress.gradients[record.worker] < parts[record.worker].gradients:
-                self._count(record)
+                self._account_for(record)
             else:
                 later.append(record)
         self.records.extendleft(reversed(later))
@@ -99,7 +99,7 @@ class AsyncReporter(Reporter):
         if self.stopped_at is not None:
             return False
         while self.records:
-            self._count(self.records.popleft())
+            self._account_for(self.records.popleft())
         _, evaluates, saves = due(self._settings, self.step, self._cut_at)
         return self.step < self._settings.steps and (
             evaluates or saves or self._is_overdue(self.step) or self.failures.needs_state
@@ -140,7 +140,7 @@ class AsyncReporter(Reporter):
 
     def _report_final(self, parts: Mapping[int, Cut], step: int) -> None:
         while self.records:
-            self._count(self.records.popleft())
+            self._account_for(self.records.popleft())
         ends = step == self._settings.steps
         if not ends and step == self.saved:
             raise TrainingInterruptedError(step)
@@ -164,7 +164,7 @@ class AsyncReporter(Reporter):
         self._add(parts)
         self._write_trace(parts, tickets.applied // self._n)
 
-    def _count(self, record: GradientRecord) -> None:
+    def _account_for(self, record: GradientRecord) -> None:
         when = f"its gradient {self.progress.gradients[record.worker]}"
         self.failures.check(record.metrics, f"worker {record.worker}", when)
         self.progress.add(record)

@@ -50,7 +50,7 @@ class Rotation:
         if is_indexed and prefetch.is_parallel(StepsPlan([first], start).sources, budget):
             turns = [self._source(start + i) for i in range(self._nodes)]
             return prefetch.in_pieces(_RotatingPlan(turns, start), budget)
-        return prefetch.whole(self, start, budget)
+        return prefetch.prefetch_whole_batches(self, start, budget)
 
     def _source(self, step: int) -> Any:
         return self._of_node((self._worker + step) % self._nodes)

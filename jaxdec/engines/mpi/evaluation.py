@@ -13,7 +13,7 @@ from jaxdec._typing import PyTree
 from jaxdec.data.indexed import InOrder
 from jaxdec.distributed.placement import REPLICATED
 from jaxdec.distributed.world import World
-from jaxdec.models.adapters.base import by_name, is_overwritten, replaced
+from jaxdec.models.adapters.base import by_name, is_overwritten, replace_leaves
 from jaxdec.nodes import stacking
 from jaxdec.run.evaluation.eval_batches import row_count
 from jaxdec.run.evaluation.evaluate import Evaluation, with_node_means
@@ -145,4 +145,4 @@ def with_maxima(world: World, mean: PyTree, own: PyTree) -> PyTree:
     scales = {name: x for name, x in by_name(own).items() if is_overwritten(name)}
     if scales:
         scales = world.reduce(scales, lambda every: jax.tree.map(lambda *xs: np.max(xs, 0), *every))
-    return replaced(mean, scales)
+    return replace_leaves(mean, scales)

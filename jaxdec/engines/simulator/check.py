@@ -15,7 +15,7 @@ from jaxdec.runtime_model.network import LEAST_USUAL_RATE
 from jaxdec.topology import pairs as graph
 
 
-def resolved(config: ConfigDict) -> ConfigDict:
+def resolve_config(config: ConfigDict) -> ConfigDict:
     """Returns a copy of `config` that is ready to simulate.
 
     The scenario named by `config.clock.preset`, such as a slow worker, is applied, and
@@ -40,7 +40,7 @@ def resolved(config: ConfigDict) -> ConfigDict:
     return config
 
 
-def checked(config: ConfigDict) -> ConfigDict:
+def apply_preset(config: ConfigDict) -> ConfigDict:
     """Returns a copy of a config with its preset applied.
 
     Raises:
@@ -52,7 +52,7 @@ def checked(config: ConfigDict) -> ConfigDict:
         )
     if not (factor := config.asynchronous.slow_factor) >= 1:
         raise ConfigError(f"config.asynchronous.slow_factor={factor} must be 1 or more")
-    simulated = resolved(config)
+    simulated = resolve_config(config)
     for field, needed in (
         ("engine", simulated.engine),
         ("lift", "simulate"),
@@ -103,7 +103,7 @@ def check_clock(config: ConfigDict) -> None:
         raise ConfigError(f"config.clock.traffic_share={fields.traffic_share} must be in [0, 1)")
     if fields.measured is not None:
         try:
-            clock.measured(fields.measured)
+            clock.read_gradient_times(fields.measured)
         except ValueError as error:
             raise ConfigError(f"config.clock.measured: {error}") from error
     if config.local_steps is not None:

@@ -114,7 +114,7 @@ class GradientTimes:
         return seconds + pause * bool(rng.random() < probability)
 
 
-def measured(path: str | os.PathLike[str]) -> np.ndarray:
+def read_gradient_times(path: str | os.PathLike[str]) -> np.ndarray:
     """Reads measured gradient times in seconds from a .npy or text file, as a float64 vector.
 
     Raises:

@@ -15,7 +15,7 @@ from jaxdec.config import factories
 from jaxdec.config.settings import AlgorithmSettings
 from jaxdec.engines.asynchronous import build, shardings, shared_data
 from jaxdec.engines.asynchronous.replica import Replica
-from jaxdec.engines.node import NodeModel, make_gradient_fn, stacked
+from jaxdec.engines.node import NodeModel, make_gradient_fn, stack_models
 from jaxdec.engines.simulator import tape, wait_free_workers
 from jaxdec.engines.simulator.ad_psgd import (
     AdPsgd,
@@ -27,9 +27,9 @@ from jaxdec.engines.simulator.ad_psgd import (
     no_gradient,
 )
 from jaxdec.engines.simulator.baselines import ParameterServer, allreduce_ends, dpsgd_ends
-from jaxdec.engines.simulator.clock import GradientTimes, NicQueues, measured
+from jaxdec.engines.simulator.clock import GradientTimes, NicQueues, read_gradient_times
 from jaxdec.engines.simulator.mailboxes import refuse
-from jaxdec.engines.simulator.statistics import gap, mixing, odds
+from jaxdec.engines.simulator.statistics import gap, mean_mixing_matrix, odds
 from jaxdec.engines.simulator.tape import Tape
 from jaxdec.engines.simulator.wait_free import WaitFree
 from jaxdec.run.build import build as build_run
@@ -66,7 +66,7 @@ class ReadySimulation:
             return self.tape.state()
         if isinstance(self.events, WaitFree):
             return self.events.workers.state()
-        return stacked([replica.model for replica in self.replicas], 0)
+        return stack_models([replica.model for replica in self.replicas], 0)
 
     def save_mixing(self, folder: storage.Path) -> None:
         """For AD-PSGD, writes mixing.npy: the mean of the matrices of all pairwise averages."""
@@ -74,7 +74,7 @@ class ReadySimulation:
             with storage.Mirror(folder) as mirror:
                 np.save(
                     mirror.folder / "mixing.npy",
-                    mixing(self.events.meetings, self.cluster.workers).toarray(),
+                    mean_mixing_matrix(self.events.meetings, self.cluster.workers).toarray(),
                 )
 
     def summary(self) -> dict[str, Any]:
@@ -87,8 +87,8 @@ class ReadySimulation:
         found: dict[str, Any] = {"bytes_sent": self.cluster.network.sent}
         if isinstance(self.events, AdPsgd):
             n, found["exchanges"] = self.cluster.workers, self.events.exchanges
-            found["mixing_gap"] = gap(mixing(self.events.meetings, n))
-            found["mixing_gap_uniform"] = gap(mixing(odds(self.asks), n))
+            found["mixing_gap"] = gap(mean_mixing_matrix(self.events.meetings, n))
+            found["mixing_gap_uniform"] = gap(mean_mixing_matrix(odds(self.asks), n))
         return found
 
 
@@ -148,7 +148,7 @@ def _cluster(config: ConfigDict, program: Program | None) -> Cluster:
     compute = Compute(fields.seconds, fields.spread)
     times = GradientTimes(
         n,
-        compute if fields.measured is None else measured(fields.measured),
+        compute if fields.measured is None else read_gradient_times(fields.measured),
         config.asynchronous.slow_factor,
         fields.pause_probability,
         fields.pause_seconds,

@@ -81,7 +81,7 @@ class GradientStatistics:
         }
 
 
-def mixing(meetings: Mapping[tuple[int, int], float], n: int) -> "sparse.csr_array":
+def mean_mixing_matrix(meetings: Mapping[tuple[int, int], float], n: int) -> "sparse.csr_array":
     """Returns the mean mixing matrix over exchanges in which two workers average their models.
 
     An exchange between i and j has the matrix I − ½(e_i − e_j)(e_i − e_j)ᵀ, where e_i is the i-th
@@ -91,7 +91,7 @@ def mixing(meetings: Mapping[tuple[int, int], float], n: int) -> "sparse.csr_arr
       meetings: the count or probability of exchanges between each pair of workers.
       n: the number of workers.
 
-    >>> mixing({(0, 1): 3}, 2).toarray().tolist()
+    >>> mean_mixing_matrix({(0, 1): 3}, 2).toarray().tolist()
     [[0.5, 0.5], [0.5, 0.5]]
     """
     counts, pairs = np.array([*meetings.values()], float), np.array([*meetings], int).reshape(-1, 2)
@@ -102,7 +102,7 @@ def mixing(meetings: Mapping[tuple[int, int], float], n: int) -> "sparse.csr_arr
 def gap(matrix: "sparse.csr_array") -> float:
     """Returns the spectral gap of a symmetric mixing matrix: 1 − its second largest eigenvalue.
 
-    >>> gap(mixing({}, 4))
+    >>> gap(mean_mixing_matrix({}, 4))
     0.0
     """
     n = matrix.shape[0]

@@ -202,16 +202,18 @@ def _player(
         (read, model), (worker, number, step, count) = models, event[:4]
         metrics, grads, statistics = gradient(*read, frozen, batch, worker, number)
         changes = grads, read[1], statistics
-        return replica.updated(update, shared, model, *changes, step, count), metrics
+        return replica.apply_gradient(update, shared, model, *changes, step, count), metrics
 
     def average(events: jax.Array, i: jax.Array, rows: Any) -> Any:
         exchange, own, other, old, new = events[i]
-        every = replica.exchanged(rows[0], rows[1], shared)
+        every = replica.averaged_part(rows[0], rows[1], shared)
         held, theirs = take(every, own), take(every, other)
         sent, received = (pairing.message(each, exchange) for each in (held, theirs))
         params, statistics = take(rows, old)
         model, snapshot = NodeModel(params, (), statistics), Snapshot(sent, 0, held)
-        model = replica.averaged(pairing, shared, model, snapshot, received, has_changed=True)
+        model = replica.finish_exchange(
+            pairing, shared, model, snapshot, received, has_changed=True
+        )
         return put(rows, new, (model.params, model.statistics))
 
     def play(

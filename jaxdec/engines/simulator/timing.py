@@ -7,12 +7,12 @@ from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec.engines.simulator import methods
-from jaxdec.engines.simulator.check import resolved
+from jaxdec.engines.simulator.check import resolve_config
 from jaxdec.engines.simulator.statistics import GradientStatistics
 from jaxdec.loop import introduction
 
 
-def timed(config: ConfigDict, folder: storage.Path | None = None) -> dict[str, Any]:
+def simulate_timing(config: ConfigDict, folder: storage.Path | None = None) -> dict[str, Any]:
     """Simulates timing without training, and returns throughput, staleness and traffic.
 
     `folder` receives AD-PSGD's mean mixing matrix.
@@ -27,10 +27,11 @@ def timed(config: ConfigDict, folder: storage.Path | None = None) -> dict[str, A
     >>> config = default.get_config()
     >>> config.clock.method, config.algorithm.name = "parameter_server", "dsgd"
     >>> config.clock.model_bytes = 1.25e8
-    >>> round(timed(config)["gradients_per_virtual_second"], 1)  # not 80: the server is congested
+    >>> rate = simulate_timing(config)["gradients_per_virtual_second"]
+    >>> round(rate, 1)  # not 80: the server is congested
     10.0
     """
-    config = resolved(config)
+    config = resolve_config(config)
     method, throughput = methods.make(config, None), GradientStatistics(config.nodes)
     for _ in throughput.steps(method.events):
         pass

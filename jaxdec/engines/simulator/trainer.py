@@ -18,7 +18,7 @@ from jaxdec.engines.asynchronous import build, shared_data
 from jaxdec.engines.asynchronous.reporter import means
 from jaxdec.engines.simulator import methods
 from jaxdec.engines.simulator.ad_psgd import AdPsgd, Applied
-from jaxdec.engines.simulator.check import checked
+from jaxdec.engines.simulator.check import apply_preset
 from jaxdec.engines.simulator.statistics import GradientStatistics
 from jaxdec.engines.simulator.wait_free import WaitFree
 from jaxdec.errors import ConfigError, TrainingInterruptedError
@@ -47,7 +47,7 @@ def train_run(run: Run, folder: storage.Path | None) -> Store:
             f"clock= simulates all nodes in one process, but this job has {run.processes.count}; "
             "start one process, or remove it"
         )
-    config, store = checked(run.config), Store(run, folder)
+    config, store = apply_preset(run.config), Store(run, folder)
     if config.clock.method in ("parameter_server", "wait_free") and run.data.draws_in_order:
         raise ConfigError(
             f"config.clock.method={config.clock.method!r} does not support train as an iterator "
@@ -105,7 +105,7 @@ def _checked_steps(
             window = []
 
 
-def _logged(method: methods.ReadySimulation, window: Sequence[Applied]) -> dict[str, Any]:
+def _training_metrics(method: methods.ReadySimulation, window: Sequence[Applied]) -> dict[str, Any]:
     """Returns the training metrics of the gradients since the last log."""
     found = means(window, method.cluster.workers)
     if isinstance(method.events, AdPsgd):
@@ -188,7 +188,7 @@ def _train_asynchronous(
             reporter.advance()
             reporter.check_timer()
             if reporter.due.logs:
-                context.log.record(step, _logged(method, window))
+                context.log.record(step, _training_metrics(method, window))
             if reporter.due.saves or reporter.due.evaluates or stops:
                 reporter.save_and_evaluate(_state_of_nodes(method, n, step), earlier + total, stops)
         if stops:

@@ -16,7 +16,7 @@ from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.keywords import STEP
 from jaxdec.engines.asynchronous import build
-from jaxdec.engines.node import NodeModel, make_pure_gradient, stacked, update_keywords
+from jaxdec.engines.node import NodeModel, make_pure_gradient, stack_models, update_keywords
 from jaxdec.engines.simulator import tape
 from jaxdec.engines.simulator.ad_psgd import Gradient
 from jaxdec.engines.simulator.mailboxes import EMPTY, Mailbox, MailboxCall, MailboxGossip, refuse
@@ -99,7 +99,7 @@ class OneByOne:
 
     def state(self) -> TrainState:
         """Returns the current state of all workers."""
-        return stacked(self._models, 0)
+        return stack_models(self._models, 0)
 
 
 class OnTape(tape.Tape):

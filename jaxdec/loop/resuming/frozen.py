@@ -57,7 +57,7 @@ def save(program: Program, folder: storage.Path) -> None:
     if has_any and not refers:
         with as_checkpoint_error(f"writing {path}"), ocp.StandardCheckpointer() as checkpointer:
             arrays = program.placement.replicate(program.model.frozen, program.frozen_specs)
-            checkpointer.save(path, empty_arrays.padded(arrays), force=True)
+            checkpointer.save(path, empty_arrays.replace_empty(arrays), force=True)
 
 
 def needs_files(program: Program, folder: storage.Path | None) -> bool:

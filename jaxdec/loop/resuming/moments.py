@@ -27,14 +27,15 @@ def factors(before: Config, now: Config, step: int) -> dict[str, float]:
     return {field: factor for field, factor in found.items() if factor != 1}
 
 
-def _bias(config: Config, decay: str, step: int) -> float | None:
+def _bias(config: Config, beta_field: str, step: int) -> float | None:
     """Returns 1 − βᵗ after `step` steps, or None if the optimizer is the user's own."""
     algorithm = config["algorithm"]
     if algorithm["name"] not in table.BUILTIN:
         return None
-    beta = algorithm[decay]
+    beta = algorithm[beta_field]
     if beta is None:  # All built-in variants of Adam have the same defaults.
-        beta = table.default_of("decentralized_adamw", decay)
+        beta = table.default_of("decentralized_adamw", beta_field)
+    # Accumulated Adam updates its moments once per window of steps.
     window = algorithm["window"] or table.default_of(algorithm["name"], "window") or 1
     return 1 - beta ** (step // window)
 

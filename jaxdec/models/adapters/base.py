@@ -127,7 +127,7 @@ class Adapter(abc.ABC):
             return statistics
         named = by_name(statistics)
         keys = {k: jax.random.wrap_key_data(named[k], impl=x) for k, x in self.key_types.items()}
-        return replaced(statistics, keys)
+        return replace_leaves(statistics, keys)
 
 
 def with_key_data(tree: PyTree) -> PyTree:
@@ -191,15 +191,15 @@ def by_name(tree: PyTree, is_leaf: Callable[[Any], bool] | None = None) -> dict[
     return leaves
 
 
-def picked(tree: PyTree, names: Collection[str]) -> dict[str, Any]:
+def pick_leaves(tree: PyTree, names: Collection[str]) -> dict[str, Any]:
     """Returns the leaves of a tree that have one of the `names` in `by_name`."""
     return {name: x for name, x in by_name(tree).items() if name in names} if names else {}
 
 
-def replaced(tree: PyTree, leaves: Mapping[str, Any]) -> PyTree:
+def replace_leaves(tree: PyTree, leaves: Mapping[str, Any]) -> PyTree:
     """Returns a tree with other values for some leaves, which are named as in `by_name`.
 
-    >>> replaced({"a": [1, 2]}, {"a.1": 3})
+    >>> replace_leaves({"a": [1, 2]}, {"a.1": 3})
     {'a': [1, 3]}
     """
     if not leaves:

@@ -51,7 +51,7 @@ class NnxAdapter(Adapter):
     pinned: frozenset[tuple[Path, str]]
 
     def merge(self, arrays: ModelArrays, key: jax.Array | None = None, train: bool = False) -> Any:
-        streams = self.streams if key is None else _seeded(self.streams, key)
+        streams = self.streams if key is None else _reseed_streams(self.streams, key)
         model = nnx.merge(self.graph, *arrays, streams, self.sown, copy=True)
         modules = dict(nnx.iter_modules(model))
         for path, module in modules.items():
@@ -127,7 +127,9 @@ def split(
     )
     emptied = nnx.map_state(lambda _, variable: variable.replace(()), sown)
     untrained = nnx.merge_state(frozen, nnx.filter_state(statistics, nnx.Param))
-    pinned = _pinned(model, nnx.to_flat_state(params).paths, nnx.to_flat_state(untrained).paths)
+    pinned = _evaluation_only_layers(
+        model, nnx.to_flat_state(params).paths, nnx.to_flat_state(untrained).paths
+    )
     layers = {path for path, x in nnx.iter_modules(model) if isinstance(x, nnx.BatchNorm)}
     norms = frozenset(by_name(nnx.filter_state(statistics, lambda path, _: path[:-1] in layers)))
     return NnxAdapter(graph, streams, emptied, frozenset(pinned), batch_norms=norms), arrays
@@ -173,7 +175,7 @@ def _sown_paths(model: Any, use: Use | None) -> set[Path]:
     return {path for path, _ in changed}
 
 
-def _pinned(
+def _evaluation_only_layers(
     model: Any, trained: Collection[Path], frozen: Collection[Path]
 ) -> Iterator[tuple[Path, str]]:
     """Yields the layers that must stay in evaluation mode during training.
@@ -197,7 +199,7 @@ def _pinned(
                 yield path, flag
 
 
-def _seeded(streams: PyTree, key: jax.Array) -> PyTree:
+def _reseed_streams(streams: PyTree, key: jax.Array) -> PyTree:
     """Returns the RNG streams reseeded from `key`."""
     numbers = itertools.count()
 

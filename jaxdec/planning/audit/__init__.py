@@ -19,7 +19,7 @@ from ml_collections import ConfigDict
 
 from jaxdec.algorithms.averaging import bytes_reduced
 from jaxdec.config import automatic, elastic, factories, spanning
-from jaxdec.config.completion import completed
+from jaxdec.config.completion import complete_config
 from jaxdec.config.settings import resolve, resolve_mesh
 from jaxdec.config.task import Task
 from jaxdec.config.variants import with_allreduce
@@ -201,7 +201,7 @@ def audit_run(
 
 def _audit_peer(config: ConfigDict, target: Target, all_stages: bool) -> Audit:
     """Audits the step of one peer, whose exchanges and outer state are on the host."""
-    settings = resolve(automatic.settled(config))
+    settings = resolve(automatic.resolve_automatic(config))
     if len(target.devices) != settings.mesh.devices_per_node:
         raise ConfigError(
             f"a peer uses {settings.mesh.devices_per_node} of the {len(target.devices)} devices of "
@@ -260,7 +260,7 @@ def build_for(
             f"but in total --target={target.name} has {len(target.devices)}; "
             f"{spans_hosts(config, target) or remedy}"
         )
-    config = completed(config).copy_and_resolve_references()
+    config = complete_config(config).copy_and_resolve_references()
     config.lift = "mesh"
     host_of = dict(zip(target.devices, target.hosts, strict=True))
     return build(config, task, optimizer, abstract=True, devices=target.devices, host_of=host_of)

@@ -12,7 +12,7 @@ from jaxdec.planning.audit.schedule import Collective
 from jaxdec.planning.audit.targets import Chip
 from jaxdec.planning.runtime import audited
 from jaxdec.planning.runtime.report import WITHOUT_HOST
-from jaxdec.planning.tables import titled
+from jaxdec.planning.tables import titled_table
 from jaxdec.planning.verdict import ONE_DEVICE
 from jaxdec.runtime_model.model import MAX_PARTS
 from jaxdec.xla.compiler import IF_IN_GROUPS
@@ -110,12 +110,12 @@ def tables(audit: Audit) -> list[Table]:
     There is a row for each distinct mixing matrix of the topology, and one for the all-reduce
     baseline.
     """
-    sent = titled(
+    sent = titled_table(
         f"{audit.target.name}: collectives, as the compiler scheduled them",
         "overlap: the fraction of matmul FLOPs scheduled while gossip is in flight; exposed: "
         "gossip that overlaps no matmul" + _groups(audit),
     )
-    timing = titled(
+    timing = titled_table(
         "Predicted time per step in ms (roofline model), and memory per device", _mean(audit)
     )
     sent.add_column("phase")
@@ -153,7 +153,7 @@ def tables(audit: Audit) -> list[Table]:
 
 
 def _stray_tables(audit: Audit) -> list[Table]:
-    table = titled(
+    table = titled_table(
         "Transfers between nodes that are not gossip",
         "Run the operations that need them in a jax.shard_map over the axes of a node.",
     )
@@ -198,7 +198,7 @@ def _mean(audit: Audit) -> str:
 
 
 def _memory_table(memory: Memory) -> Table:
-    table = titled("Peak memory per device in GB", "Each stage includes the training state.")
+    table = titled_table("Peak memory per device in GB", "Each stage includes the training state.")
     sizes = {"state": memory.state, **memory.peaks, "available": memory.available}
     for name in sizes:
         table.add_column(name, justify="right")

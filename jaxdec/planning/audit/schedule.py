@@ -225,7 +225,7 @@ def _transfer(
             for host, sent in _host_traffic(kind, size, [hosts[device] for device in group]):
                 leaving[host] += sent
         total += size
-        device_bytes += max(_sent(kind, size, len(group)) for group in groups)
+        device_bytes += max(_bytes_sent(kind, size, len(group)) for group in groups)
     axes = tuple(np.array(mesh.axis_names)[np.any(differ, axis=0)].tolist())
     stream = hlo.stream_of(instruction) if mesh.devices.flat[0].platform == "gpu" else None
     stray = marked and "node" in axes and not module.is_gossip(instruction)
@@ -234,7 +234,7 @@ def _transfer(
     )
 
 
-def _sent(kind: str, size: float, members: int) -> float:
+def _bytes_sent(kind: str, size: float, members: int) -> float:
     """Returns the bytes that each member of a collective sends, for an operand of `size` bytes."""
     match kind:
         case "collective-permute":
@@ -265,7 +265,7 @@ def _host_traffic(kind: str, size: float, hosts: list[int]) -> list[tuple[int, f
             (host, own * size * (len(hosts) - own) / len(hosts))
             for host, own in zip(distinct, here, strict=True)
         ]
-    sent = _sent(kind, size, len(hosts))  # The ring of all devices leaves each host once.
+    sent = _bytes_sent(kind, size, len(hosts))  # The ring of all devices leaves each host once.
     return [(host, sent) for host in distinct] if len(distinct) > 1 else []
 
 

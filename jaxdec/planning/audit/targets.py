@@ -250,14 +250,14 @@ def find(name: str) -> Target:
     Raises:
       ConfigError: the target is unknown, or its compiler plugin is not installed.
     """
-    target = described(name)
+    target = describe_target(name)
     return {"cpu": _cpu, "cuda": _cuda, "tpu": _tpu}[target.platform](target)
 
 
-def described(name: str) -> Target:
+def describe_target(name: str) -> Target:
     """Like `find`, but needs no compiler, and so has no `devices`. Each TPU chip is a host.
 
-    >>> described("cuda:a100:2x2").hosts
+    >>> describe_target("cuda:a100:2x2").hosts
     (0, 0, 1, 1)
     """
     platform, *rest = name.split(":")

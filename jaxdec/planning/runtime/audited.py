@@ -20,7 +20,7 @@ def _least_hidden(results: Results) -> dict[str, Any]:
     return min(sending or results["phases"], key=lambda step: step["flops_in_flight_share"])
 
 
-def hidden(results: Results) -> float:
+def overlap_share(results: Results) -> float:
     """Returns the share of the computation that gossip overlaps, in the worst round."""
     if not results["gossips"]:
         return 1.0
@@ -32,7 +32,7 @@ def compute_seconds(results: Results) -> float:
     return _least_hidden(results)["predicted"]["compute_s"]
 
 
-def scheduled(load: Load, results: Results) -> Load:
+def with_send_times(load: Load, results: Results) -> Load:
     """Returns `load` with the times at which the compiler sends what depends on the gradient."""
     own = _least_hidden(results)
     summed = results["allreduce"] or own
@@ -63,10 +63,10 @@ def plan(program: Program, target: Target, results: Results) -> dict[str, Any]:
     profile = dataclasses.replace(
         profile,
         compute=Compute(compute_seconds(results), source="from the audit"),
-        hidden=hidden(results),
+        hidden=overlap_share(results),
         devices=profile.devices * shared,
     )
-    load = scheduled(load_of(program.settings.config, profile), results)
+    load = with_send_times(load_of(program.settings.config, profile), results)
     return report.plan_json(
         profile, nodes, options(profile, program.settings.config, load, nodes, draws=1)
     )

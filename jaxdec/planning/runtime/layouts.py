@@ -25,7 +25,7 @@ def all_options(
     found = options(profile, config, load, nodes)
     if load.sync is not None:
         return found
-    config = config if nodes == config.nodes else variants.resized(config, nodes)
+    config = config if nodes == config.nodes else variants.with_node_count(config, nodes)
     baseline = _baseline(found)
     for each, own_baseline in [
         *_of_recipe(profile, config, others),
@@ -46,7 +46,7 @@ def _per_host(profile: Profile, config: ConfigDict, load: Load) -> Iterator[tupl
     # With fewer nodes, another partition would make the data more alike.
     if not 1 < count < config.nodes or config.data.partition not in partition.IID:
         return
-    merged = variants.merged(config, count)
+    merged = variants.with_merged_nodes(config, count)
     ranks = load.ranks * (count if engine_table.row(merged.engine).is_one_program else 1)
     load = load._replace(devices_per_node=load.devices_per_node * count, ranks=ranks)
     best, *_ = found = options(profile, merged, load, merged.nodes, origin=config)

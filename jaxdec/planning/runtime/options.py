@@ -17,7 +17,7 @@ from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.local_updates import SyncSchedule
 from jaxdec.config import automatic, communication, factories, variants
-from jaxdec.config.completion import changed
+from jaxdec.config.completion import with_overrides
 from jaxdec.config.settings import resolve, resolve_mesh, resolve_outer
 from jaxdec.config.stable_graphs import instability, outer_instability
 from jaxdec.config.validate import check_references
@@ -198,7 +198,7 @@ def load_of(config: ConfigDict, profile: Profile, *, tries_formats: bool = True)
         use the config's wire format.
     """
     given = config
-    config = variants.with_gossip(automatic.settled(config))
+    config = variants.with_gossip(automatic.resolve_automatic(config))
     algorithm = config.algorithm
     if config.wire_compression:
         raise ConfigError(
@@ -365,7 +365,7 @@ def options(
     """Predicts step times of all-reduce, gossip topologies, local steps and AD-PSGD.
 
     The result begins with the verdict's choice, unless the config has local steps. The others
-    follow by step time (see `ranked`). Speed-ups are relative to an all-reduce in bfloat16.
+    follow by step time (see `rank_options`). Speed-ups are relative to an all-reduce in bfloat16.
 
     For a config with local steps, the candidates also differ in the number of local steps and in
     the dtype of their messages.
@@ -382,7 +382,7 @@ def options(
     Raises:
       ConfigError: the topology or the profile's hosts do not support this number of nodes.
     """
-    given = config if nodes == config.nodes else variants.resized(config, nodes)
+    given = config if nodes == config.nodes else variants.with_node_count(config, nodes)
     config, sums = variants.with_gossip(given), given.algorithm.name == "allreduce"
     has_workers = engine_table.row(given.engine).has_workers and not sums
     origin = given if origin is None else origin
@@ -443,7 +443,7 @@ def options(
             problem,
             is_own,
             every,
-            None if problem or load.mean_models < 1 else token_cost.of(variant, graph),
+            None if problem or load.mean_models < 1 else token_cost.cost_of_config(variant, graph),
             variants.flags(origin, variant),
             variants.caveat(origin, variant),
         )
@@ -489,12 +489,14 @@ def options(
                 name = _name(placed, network)
                 label = f"{name}, H={sync.every}, delay={sync.delay}, {dtype or load.plain}"
                 outer = {"delay": sync.delay, "fragments": sync.fragments}
-                paced = changed(variant, local_steps=sync.every, wire_dtype=dtype, outer=outer)
+                paced = with_overrides(
+                    variant, local_steps=sync.every, wire_dtype=dtype, outer=outer
+                )
                 found.append(
                     option(label, placed, overlap, paced, problem, choice in own, wire, sync)
                 )
     if load.sync is not None:  # Peers give up that share of their time for fewer local steps.
-        return ranked(found, TIE if load.peers is None else pacing.OVERHEAD)
+        return rank_options(found, TIE if load.peers is None else pacing.OVERHEAD)
     # Each node sends every other node two slices, both after the backward pass.
     hops = once._replace(sent_at=(1.0, 1.0) * len(once.sent_at))
     direct = Everyone(nodes, is_sum=False)
@@ -527,9 +529,9 @@ def options(
 
 
 def best_first(found: list[Option]) -> list[Option]:
-    """Returns the verdict's choice, and then the other candidates as `ranked` sorts them."""
-    best = verdict.best([each.method for each in ranked(found)])
-    return sorted(ranked(found), key=lambda each: each.method != best)
+    """Returns the verdict's choice, and then the other candidates as `rank_options` sorts them."""
+    best = verdict.best([each.method for each in rank_options(found)])
+    return sorted(rank_options(found), key=lambda each: each.method != best)
 
 
 def _sum_name(config: ConfigDict) -> str:
@@ -580,7 +582,7 @@ def _shortest_intervals(
             yield dtype, wire, sync
 
 
-def ranked(found: list[Option], tie: float = TIE) -> list[Option]:
+def rank_options(found: list[Option], tie: float = TIE) -> list[Option]:
     """Sorts candidate training methods by predicted step time, with unusable ones last.
 
     A candidate is unusable if its `problem` is set. Candidates within the share `tie` of the
@@ -590,7 +592,7 @@ def ranked(found: list[Option], tie: float = TIE) -> list[Option]:
     >>> def option(name, seconds, left, problem=None):
     ...     return Option(name, seconds, (1.0, 1.0, 1.0), 0.0, left, problem)
     >>> every = [option("a", 1.0, 0.9), option("b", 1.02, 0.5), option("c", 2.0, 0.0)]
-    >>> [each.name for each in ranked([*every, option("d", 0.5, 0.0, "it diverges")])]
+    >>> [each.name for each in rank_options([*every, option("d", 0.5, 0.0, "it diverges")])]
     ['b', 'a', 'c', 'd']
     """
     usable = sorted((x for x in found if x.problem is None), key=lambda x: x.seconds)

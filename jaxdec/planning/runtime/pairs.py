@@ -7,7 +7,7 @@ import numpy as np
 
 from jaxdec.engines.simulator.ad_psgd import AdPsgd, Cluster, TimingOnlyReplica, no_gradient
 from jaxdec.engines.simulator.clock import GradientTimes, NicQueues
-from jaxdec.engines.simulator.statistics import gap, mixing
+from jaxdec.engines.simulator.statistics import gap, mean_mixing_matrix
 from jaxdec.runtime_model.model import Work
 from jaxdec.runtime_model.network import Network
 from jaxdec.topology import Topology
@@ -69,7 +69,7 @@ def pace(
     # Each pairwise average is a projection (W² = W), so the mean matrix also gives the contraction
     # of squared distances.
     exchanges = events.exchanges / steps
-    left = (1 - gap(mixing(events.meetings, n))) ** (exchanges / 2)
+    left = (1 - gap(mean_mixing_matrix(events.meetings, n))) ** (exchanges / 2)
     return StepCost(
         last.seconds / steps, cluster.network.sent / steps / n, float(left), 2 * exchanges / n
     )

@@ -181,7 +181,7 @@ def load(path: pathlib.Path, changes: Mapping[str, str] | None = None, devices: 
     return profile if "devices" in data else dataclasses.replace(profile, devices=devices)
 
 
-def changed(profile: Profile, changes: Mapping[str, str]) -> Profile:
+def with_overrides(profile: Profile, changes: Mapping[str, str]) -> Profile:
     """Returns a copy of a profile with the overrides that `load` takes."""
     data = json.loads(json.dumps(_as_json(profile)))
     if not profile.compute.mean:

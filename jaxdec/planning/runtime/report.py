@@ -15,7 +15,7 @@ from jaxdec.planning import token_cost, verdict
 from jaxdec.planning.runtime import local_steps, pairs
 from jaxdec.planning.runtime.options import Load, Option
 from jaxdec.planning.runtime.profile import ENGINES, Profile
-from jaxdec.planning.tables import titled
+from jaxdec.planning.tables import titled_table
 from jaxdec.runtime_model.model import step_seconds
 from jaxdec.runtime_model.network import Everyone
 from jaxdec.topology import Topology
@@ -52,7 +52,7 @@ def table(nodes: int, devices: int, found: Sequence[Option]) -> Table:
     if nodes > devices > 1:
         title += f" on {nodes // devices} hosts"
         caption += "; graphs use hierarchical gossip, unless they are marked node to node"
-    shown = titled(title, caption)
+    shown = titled_table(title, caption)
     shown.add_column("", justify="right")
     shown.add_column("method", overflow="fold")
     for name in ("ms/step", "speed-up", "MB/NIC", "mixing"):
@@ -163,7 +163,7 @@ def plan_json(profile: Profile, nodes: int, found: Sequence[Option]) -> dict[str
     return {
         "nodes": nodes,
         "recommended": None if pacing.too_many(found[0].local_steps) else found[0].name,
-        "token_cost": token_cost.measured(nodes),
+        "token_cost": token_cost.interpolated_cost(nodes),
         "compute_s": profile.compute.mean + profile.update,
         "verdict": _verdict(nodes, found),
         "reasons": reasons(profile, nodes, found),
@@ -212,7 +212,7 @@ def picture(
     most = max(1.1, float(np.abs(np.log2(ratio)).max()))
     levels = np.linspace(-most, most, 25)
     shades = axes.contourf(gigabits, spreads, np.log2(ratio), levels, cmap="RdBu")
-    doublings = np.arange(-int(most), int(most) + 1)
+    doublings = range(-int(most), int(most) + 1)
     figure.colorbar(shades, label="speed-up").set_ticks(
         doublings, labels=[f"{2.0**each:g}×" for each in doublings]
     )

@@ -91,7 +91,7 @@ def per_step(seconds: np.ndarray) -> float:
     return slowest(np.median(seconds, axis=0).mean())
 
 
-def computing(config: ConfigDict) -> ConfigDict:
+def compute_only_config(config: ConfigDict) -> ConfigDict:
     """Returns the config whose steps give the compute time. A single process times one node."""
     needed, found = config.mesh.data * config.mesh.model, jax.device_count()
     if needed > found:
@@ -104,7 +104,7 @@ def computing(config: ConfigDict) -> ConfigDict:
 
 def time_gradients(run: Run, steps: int) -> tuple[np.ndarray, np.ndarray]:
     """Times steps that send nothing, and splits their seconds into gradient and update."""
-    if variants.flags(run.config, config := computing(run.config)):
+    if variants.flags(run.config, config := compute_only_config(run.config)):
         run = run.rebuild(config, processes=JAX_PROCESSES)
     whole = time_steps(run.program, run.data, steps)[0].ravel()[:steps]
     # Alone, an update pays for a call and for new arrays, and can take longer than a small step.

@@ -63,15 +63,15 @@ def _executions(events: Iterable[dict[str, Any]]) -> dict[str, np.ndarray]:
             execution = spans[args["hlo_module"]][args.get("run_id", "")]
             execution.append((event["ts"], event["ts"] + event["dur"]))
     return {
-        name: np.array([_covered(each) for each in executions.values()]) / 1e6
+        name: np.array([_union_length(each) for each in executions.values()]) / 1e6
         for name, executions in spans.items()
     }
 
 
-def _covered(spans: list[tuple[float, float]]) -> float:
+def _union_length(spans: list[tuple[float, float]]) -> float:
     """Returns the total length of the union of (start, end) intervals.
 
-    >>> _covered([(0.0, 2.0), (1.0, 3.0), (5.0, 6.0)])
+    >>> _union_length([(0.0, 2.0), (1.0, 3.0), (5.0, 6.0)])
     4.0
     """
     covered, until = 0.0, -np.inf

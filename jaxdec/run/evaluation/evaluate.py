@@ -16,7 +16,7 @@ from jaxdec._typing import PyTree
 from jaxdec.algorithms import blocks
 from jaxdec.data.indexed import InOrder
 from jaxdec.distributed.placement import REPLICATED, Placement
-from jaxdec.models.adapters.base import by_name, is_overwritten, picked, replaced
+from jaxdec.models.adapters.base import by_name, is_overwritten, pick_leaves, replace_leaves
 from jaxdec.nodes import stacking
 from jaxdec.nodes.stacking import consensus_distance
 from jaxdec.run.evaluation import own_tests, shared_tests
@@ -94,7 +94,7 @@ class Evaluation:
         def recalibrated(params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree) -> Any:
             key = jax.random.key(0)
             after = objective(params, statistics, frozen, batch, key, train=True)[2]
-            return replaced(statistics, picked(after, objective.batch_statistics))
+            return replace_leaves(statistics, pick_leaves(after, objective.batch_statistics))
 
         replicated = placement.replicated
         lift = functools.partial(placement.lift, donate_argnums=(), out_shardings=replicated)
@@ -360,9 +360,9 @@ def mean_of_nodes(
             _scale_by_node(weights / weights.mean(), params),
             _scale_by_node(weights > 0, scales),
         )
-        statistics = replaced(statistics, _scale_by_node(of_state / of_state.mean(), floats))
+        statistics = replace_leaves(statistics, _scale_by_node(of_state / of_state.mean(), floats))
     params, statistics = stacking.mean((params, statistics))
-    return params, replaced(statistics, {name: x.max(0) for name, x in scales.items()})
+    return params, replace_leaves(statistics, {name: x.max(0) for name, x in scales.items()})
 
 
 @jax.vmap

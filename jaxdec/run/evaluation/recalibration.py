@@ -9,7 +9,7 @@ import numpy as np
 
 from jaxdec._typing import PyTree
 from jaxdec.errors import warn
-from jaxdec.models.adapters.base import by_name, replaced
+from jaxdec.models.adapters.base import by_name, replace_leaves
 from jaxdec.run.tasks.objective import Objective
 from jaxdec.xla import internals
 
@@ -81,7 +81,7 @@ def recompute(
 
     def filled(values: _Named) -> PyTree:
         cast = {k: np.full(old[k].shape, x, old[k].dtype) for k, x in values.items()}
-        return replaced(statistics, cast)
+        return replace_leaves(statistics, cast)
 
     def after(values: _Named, batch: PyTree = batches[0]) -> _Named:
         return _numbers(update(filled(values), batch))

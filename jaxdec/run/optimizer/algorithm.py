@@ -22,7 +22,7 @@ from jaxdec.config.settings import Settings
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.gossip.gossip import PUSH_SCOPE
-from jaxdec.models.adapters.base import by_name, picked, replaced
+from jaxdec.models.adapters.base import by_name, pick_leaves, replace_leaves
 from jaxdec.run.optimizer import (
     chosen_rounds,
     infinite_entries,
@@ -452,7 +452,7 @@ def _describe(algorithm: Algorithm, gossip: Gossip, params: PyTree, phase: int) 
     calls = GossipCalls(algorithm.settings)
     traced = algorithm.traced(gossip, params, phase, calls=calls)
     update, before = traced.update.jaxpr, by_name(traced.state)
-    after = picked(traced.new_state, before)
+    after = pick_leaves(traced.new_state, before)
     return _Traits(
         gossip,
         UpdateTraffic(traced.update, calls, gossip.axis_name, gossip.between.n),
@@ -473,8 +473,10 @@ def _with_dtypes(
 
     def init(params: PyTree) -> PyTree:
         state = tx.init(params)
-        cast = {name: jnp.asarray(x, dtypes[name]) for name, x in picked(state, dtypes).items()}
-        return replaced(state, cast)
+        cast = {
+            name: jnp.asarray(x, dtypes[name]) for name, x in pick_leaves(state, dtypes).items()
+        }
+        return replace_leaves(state, cast)
 
     return optax.GradientTransformationExtraArgs(init, tx.update)
 

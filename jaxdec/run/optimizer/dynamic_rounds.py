@@ -16,7 +16,7 @@ import optax
 from jaxdec.config.settings import Settings
 from jaxdec.gossip import Gossip
 from jaxdec.gossip.dynamic_graph import DynamicGraphGossip, EdgeArrays
-from jaxdec.models.adapters.base import picked, replaced
+from jaxdec.models.adapters.base import pick_leaves, replace_leaves
 from jaxdec.run.optimizer import clocks
 from jaxdec.run.optimizer.chosen_rounds import GossipCall
 from jaxdec.run.optimizer.phases import LEAST_STEPS, Pattern
@@ -282,8 +282,8 @@ class DynamicRounds:
                 self._is_fedavg and self._matrix_index(phase) is not None
             ):  # All take the server's model.
                 opt_state = kept.opt_state._replace(fragments=new.opt_state.fragments)
-                statistics = replaced(
-                    kept.statistics, picked(new.statistics, settings.shared_state)
+                statistics = replace_leaves(
+                    kept.statistics, pick_leaves(new.statistics, settings.shared_state)
                 )
                 kept = TrainState(kept.step, new.params, statistics, opt_state)
             return kept, metrics

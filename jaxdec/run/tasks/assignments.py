@@ -15,7 +15,7 @@ from jax.custom_derivatives import SymbolicZero
 from jax.extend import core
 
 from jaxdec._typing import PyTree
-from jaxdec.models.adapters.base import by_name, picked, replaced
+from jaxdec.models.adapters.base import by_name, pick_leaves, replace_leaves
 from jaxdec.xla.jaxprs import jaxprs_of
 
 # The entry of a gradient's metrics, and the keyword of `update`, with the changes by name.
@@ -33,12 +33,14 @@ class StateWithAssignments(NamedTuple):
 
 def no_changes(params: PyTree, names: Collection[str]) -> Changes:
     """Returns zeros for the named parameters."""
-    return jax.tree.map(jnp.zeros_like, picked(params, names))
+    return jax.tree.map(jnp.zeros_like, pick_leaves(params, names))
 
 
 def apply_changes(params: PyTree, changes: Changes) -> PyTree:
     """Adds `changes` to the parameters that they name."""
-    return replaced(params, {k: x + changes[k] for k, x in picked(params, changes).items()})
+    return replace_leaves(
+        params, {k: x + changes[k] for k, x in pick_leaves(params, changes).items()}
+    )
 
 
 def accumulate_change(change: jax.Array, old: jax.Array, new: jax.Array) -> jax.Array:

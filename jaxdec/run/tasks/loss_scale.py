@@ -15,7 +15,7 @@ import jax.numpy as jnp
 
 from jaxdec._typing import PyTree
 from jaxdec.run.tasks.assignments import StateWithAssignments
-from jaxdec.workdir.scale_state import HIGHEST, LOWEST, LossScale, Scaled, removed
+from jaxdec.workdir.scale_state import HIGHEST, LOWEST, LossScale, Scaled, without_loss_scale
 from jaxdec.xla import hlo
 
 GROWTH_INTERVAL = 2000  # The scale doubles after this many microbatches without an overflow.
@@ -23,7 +23,7 @@ GROWTH_INTERVAL = 2000  # The scale doubles after this many microbatches without
 
 def bind(bind_model: Callable[..., Any], params: PyTree, statistics: PyTree, frozen: PyTree) -> Any:
     """Calls a model's `Pure.bind` without the scale."""
-    return bind_model(params, removed(statistics), frozen)
+    return bind_model(params, without_loss_scale(statistics), frozen)
 
 
 class GradientResult(NamedTuple):

@@ -15,7 +15,7 @@ from jaxdec._arrays import key_mask
 from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.models import node_mesh
-from jaxdec.models.adapters.base import by_name, picked, replaced
+from jaxdec.models.adapters.base import by_name, pick_leaves, replace_leaves
 from jaxdec.models.pure import Pure
 from jaxdec.run.tasks import assignments
 from jaxdec.run.tasks.assignments import StateWithAssignments
@@ -100,7 +100,7 @@ class Objective:
 
     def state_shapes(self, names: Collection[str]) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and dtypes of the named arrays of the state."""
-        arrays = picked(self.pure.statistics, names)
+        arrays = pick_leaves(self.pure.statistics, names)
         return {name: jax.ShapeDtypeStruct(x.shape, x.dtype) for name, x in arrays.items()}
 
     def reseeded(self, statistics: PyTree, node: Any, seed: Any, *, back: bool = False) -> PyTree:
@@ -108,13 +108,13 @@ class Objective:
 
         A state that is copied to several nodes thus gives each of them other random numbers.
         """
-        keys = picked(statistics, self.advanced_keys)
+        keys = pick_leaves(statistics, self.advanced_keys)
         for name, x in keys.items():
             mask = key_mask(node, seed).astype(x.dtype)
             is_typed = self.pure.adapter is not None and name in self.pure.adapter.key_types
             # A sum keeps the value of a seed that is also a counter.
             keys[name] = x ^ mask if is_typed else x + (-mask if back else mask)
-        return replaced(statistics, keys)
+        return replace_leaves(statistics, keys)
 
     def at_step(self, frozen: PyTree, step: Any) -> PyTree:
         """Bundles `step` with the frozen parameters, if the loss takes the step number.
@@ -159,7 +159,7 @@ class Objective:
         def compute() -> tuple[jax.Array, Metrics, PyTree]:
             current = assignments.apply_changes(params, changes) if changes else params
             (value, metrics, total), after = self.pure.call(
-                of_model, current, scale_state.removed(statistics), frozen, key, train
+                of_model, current, scale_state.without_loss_scale(statistics), frozen, key, train
             )
             returned = metrics.pop(RETURNED_STATE, None)
             if train and adapter is not None:
@@ -215,7 +215,7 @@ class MeshObjective(Objective):
                 return late_gather.gather_first(jaxpr, weights, node_mesh.gather)
             return late_gather.insert(jaxpr, weights, node_mesh.gather)
 
-        with node_mesh.recorded(fsdp=self.gathers):
+        with node_mesh.record_mesh(fsdp=self.gathers):
             return meshless.call(single_device, *args, rewrite=gather if self.gathers else None)
 
 

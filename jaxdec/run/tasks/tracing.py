@@ -20,7 +20,7 @@ from jaxdec.distributed.placement import to_host
 from jaxdec.errors import ConfigError
 from jaxdec.models import builders
 from jaxdec.models.adapters import flax_linen
-from jaxdec.models.adapters.base import by_name, is_key, is_overwritten, picked, replaced
+from jaxdec.models.adapters.base import by_name, is_key, is_overwritten, pick_leaves, replace_leaves
 from jaxdec.models.pure import take_apart
 from jaxdec.models.stored_weights import StoredWeight, read_stored
 from jaxdec.run.tasks import assignments, learned_state, seed_state
@@ -262,9 +262,11 @@ def _check_overwriting(found: Objective, batch: PyTree) -> None:
     pure, key = found.pure, jax.random.key(0)
 
     def loss(scales: PyTree, params: PyTree, frozen: PyTree, batch: PyTree) -> jax.Array:
-        return found(params, replaced(pure.statistics, scales), frozen, batch, key, train=True)[0]
+        return found(
+            params, replace_leaves(pure.statistics, scales), frozen, batch, key, train=True
+        )[0]
 
-    scales = picked(pure.statistics, found.overwritten)
+    scales = pick_leaves(pure.statistics, found.overwritten)
     try:
         jax.eval_shape(jax.grad(loss), scales, pure.params, pure.frozen, batch)
     except TypeError as error:
@@ -299,4 +301,4 @@ def _like_after_a_step(statistics: PyTree, after: PyTree) -> PyTree:
     """
     old, new = by_name(statistics), by_name(after)
     cast = {k: x.astype(new[k].dtype) for k, x in old.items() if x.dtype != new[k].dtype}
-    return replaced(statistics, cast)
+    return replace_leaves(statistics, cast)

@@ -97,7 +97,7 @@ def _job_file(
         return job_files.render(kind, hosts, gpus, program)
     from jaxdec.tools.launch import job_shape  # It imports JAX, which takes seconds.
 
-    shape = job_shape.of(job_shape.parse(flags), hosts, gpus)
+    shape = job_shape.shape_of_job(job_shape.parse(flags), hosts, gpus)
     if kind == "jobset" and not program:  # Unlike a script, it takes no arguments later.
         program = ["train", *flags, "--workdir=/runs/jaxdec"]
     return job_files.render_shaped(kind, shape, program)

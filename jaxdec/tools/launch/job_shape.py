@@ -26,7 +26,7 @@ def parse(flags: Sequence[str]) -> ConfigDict:
     return command.CONFIG.value
 
 
-def of(config: ConfigDict, hosts: int | None = None, gpus: int | None = None) -> JobShape:
+def shape_of_job(config: ConfigDict, hosts: int | None = None, gpus: int | None = None) -> JobShape:
     """Returns the shape of a job that gives each node its devices. No device is needed for this.
 
     Args:
@@ -38,7 +38,7 @@ def of(config: ConfigDict, hosts: int | None = None, gpus: int | None = None) ->
       ConfigError: The config is invalid, or does not fit `hosts` and `gpus`.
 
     >>> from configs import gpt2_small
-    >>> of(gpt2_small.get_config(), gpus=8)
+    >>> shape_of_job(gpt2_small.get_config(), gpus=8)
     Shape(hosts=2, gpus=8, per_host=1, engine='spmd')
     """
     engine = engine_table.row(config.engine)
