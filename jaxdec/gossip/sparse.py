@@ -69,7 +69,7 @@ class SparseCodec:
 
     Examples:
       >>> import jax.numpy as jnp
-      >>> from jaxdec.gossip.sparse import Codec
+      >>> from jaxdec.gossip.sparse import SparseCodec
       >>> codec, x = SparseCodec(keep=0.5), jnp.array([1.0, -2.0, 0.0, 9.0, 4.0, 0.5])
       >>> message, rest = codec.encode(x)
       >>> message.nbytes, rest.tolist()

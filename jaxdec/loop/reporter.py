@@ -45,9 +45,9 @@ def due(settings: Settings, step: int, since: int | None = None) -> DueReports:
     >>> config = default_config()
     >>> config.log_every, config.eval_every, config.checkpoint_every = 10, 20, 30
     >>> due(resolve(config), 20)
-    Due(logs=True, evaluates=True, saves=False)
+    DueReports(logs=True, evaluates=True, saves=False)
     >>> due(resolve(config), 31, since=21)
-    Due(logs=True, evaluates=False, saves=True)
+    DueReports(logs=True, evaluates=False, saves=True)
     """
     since = step - 1 if since is None else since
     is_last = step == settings.steps

@@ -42,7 +42,7 @@ def show():
         screen().print("a line")
 
 def in_script():
-    connection = script._Connection("spmd")
+    connection = script._DisconnectAtExit("spmd")
     print("a buffered line")
     connection._on_exception(ConfigError, ConfigError(), None)
     connection._on_exit()

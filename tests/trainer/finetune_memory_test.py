@@ -180,7 +180,9 @@ def test_fewer_nodes_come_before_shorter_rows(available, advice, fields, tmp_pat
     fields |= {"nodes": 4, "accumulate": 2, "model.dtype": "bfloat16"}
     monkeypatch.setattr(device_memory, "limit", lambda: available * 10**6)
     monkeypatch.setattr(
-        device_memory, "needed", lambda x: x.settings.nodes * x.settings.config.data.context * 10**6
+        device_memory,
+        "step_bytes",
+        lambda x: x.settings.nodes * x.settings.config.data.context * 10**6,
     )
     config = configured(fields)
     config.local_steps = 2

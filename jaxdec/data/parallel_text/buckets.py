@@ -55,7 +55,7 @@ class BucketedNodeBatches:
     >>> parts = [np.arange(20), np.arange(20, 40)]
     >>> batches = BucketedNodeBatches(pairs, parts, tokens=15, seed=0, steps=100, buckets=2)
     >>> batches.shapes
-    (Shape(rows=5, source=3, target=3), Shape(rows=2, source=7, target=7))
+    (BatchShape(rows=5, source=3, target=3), BatchShape(rows=2, source=7, target=7))
     >>> batches.bucket(0), batches[0]["labels"].shape
     (1, (2, 2, 7))
     >>> batches.steps_per_epoch, f"{batches.real_tokens / batches.padded_tokens:.3f}"

@@ -34,7 +34,7 @@ def divide(params: PyTree, count: int, cuts: bool) -> list[list[ArraySpan]]:
     so with `cuts` it passes the ends of its arrays to the smallest.
 
     >>> divide([np.empty(3 * 2**20), np.empty(2**20)], 2, cuts=True)[1]
-    [Span(array=0, start=2097152, stop=3145728), Span(array=1, start=0, stop=1048576)]
+    [ArraySpan(array=0, start=2097152, stop=3145728), ArraySpan(array=1, start=0, stop=1048576)]
     """
     sizes = [math.prod(np.shape(x)) for x in jax.tree.leaves(params)]
     fragments = [list[ArraySpan]() for _ in range(count)]

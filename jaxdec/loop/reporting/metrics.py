@@ -477,6 +477,8 @@ def summary_table(summary: Mapping[str, Any]) -> Table:
         if isinstance(value, list):
             known = [x for x in value if x is not None] or [np.nan]
             value = f"{min(known):.4g} … {max(known):.4g} over {len(value)} nodes"
+        elif isinstance(value, dict):
+            value = ", ".join(f"{key}={x}" for key, x in value.items())
         elif isinstance(value, float):
             value = f"{value:,.4g}" if abs(value) < 1e5 else f"{value:,.0f}"
         table.add_row(_EXPLAINED.get(name, name), str(value))

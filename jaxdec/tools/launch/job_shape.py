@@ -39,7 +39,7 @@ def shape_of_job(config: ConfigDict, hosts: int | None = None, gpus: int | None 
 
     >>> from configs import gpt2_small
     >>> shape_of_job(gpt2_small.get_config(), gpus=8)
-    Shape(hosts=2, gpus=8, per_host=1, engine='spmd')
+    JobShape(hosts=2, gpus=8, per_host=1, engine='spmd')
     """
     engine = engine_table.row(config.engine)
     each = resolve_mesh(config).devices_per_node
