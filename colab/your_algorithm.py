@@ -161,7 +161,7 @@ print(study)
 study.plot(x="bytes")
 
 # %% [markdown]
-# A second round reduces the bias of DSGD for twice the bytes, but does not remove it. Per byte sent,
-# their curves lie on top of each other. Exact diffusion converges up to rounding error.
+# A second round reduces the bias of DSGD for twice the bytes, but does not remove it. Per byte
+# sent, their curves lie on top of each other. Exact diffusion converges up to rounding error.
 #
 # For the other problem, run `jaxdec data prepare fashion_mnist`, and pass `"fashion_mnist"`.

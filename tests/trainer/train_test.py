@@ -133,7 +133,8 @@ def test_a_run_writes_what_it_promises(lift, finished):
 def test_simulation_and_mesh_agree(finished):
     (_, simulated), (_, meshed) = finished.values()
     assert (simulated["lift"], meshed["lift"]) == ("simulate", "mesh")
-    for key, value in (runs.untimed(simulated) | {"lift": "mesh"}).items():
+    execution = {"nodes": "shard_map", "steps": "single", "rounds": "static"}
+    for key, value in (runs.untimed(simulated) | {"lift": "mesh", "execution": execution}).items():
         if isinstance(value, float | list):
             np.testing.assert_allclose(meshed[key], value, rtol=1e-4, atol=1e-6)
         else:
