@@ -1,12 +1,12 @@
-# All targets set themselves up on a fresh machine that has Python 3.11 or newer.
+# All targets set themselves up on a fresh machine that has Python 3.14 or 3.13.
 VENV ?= .venv
 BIN := $(VENV)/bin
-# The newest JAX needs Python 3.12.
-PYTHON ?= $(shell for p in python3.12 python3.13 python3.11 python3; do \
-	$$p -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $$p && break; done)
-# A second environment has the oldest JAX and PyTorch. uv finds or downloads its Python.
+PYTHON ?= $(shell for p in python3.14 python3.13; do $$p -c '' 2>/dev/null && echo $$p && break; done)
+# A second environment has Colab's Python, the oldest JAX and PyTorch. uv finds or downloads its Python.
 OLDEST := $(VENV)-oldest
-OLDEST_PYTHON ?= 3.11
+OLDEST_PYTHON ?= 3.13
+# The core needs no library that lacks a build for the newest Python.
+CORE_PYTHON ?= 3.15
 # The number of slowest tests that each run of pytest prints.
 DURATIONS ?= 5
 QUICKSTART ?= runs/quickstart
@@ -20,7 +20,7 @@ GPU_EXTRA ?= cuda12
 GPU_PACKAGES ?=
 # Further arguments for pytest, such as a folder.
 GPU_TESTS ?=
-INTEROP := torch==2.13.0 transformers==5.27.1 peft==0.22.0
+INTEROP := torch==2.16.0 transformers==5.27.1 peft==0.22.0
 
 # With libtpu installed, JAX would look for a TPU first.
 export JAX_PLATFORMS ?= cpu
@@ -109,15 +109,14 @@ test-release: $(BIN)/.keras $(VENV)/cuda/.installed $(OLDEST)/bin/.dev
 
 # These two have their own environments. Without constraints, JAX and optax are the newest releases.
 test-core: | $(BIN)/uv
-	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(VENV)-core
-	$(call install,$(VENV)-core) $(call tested,$(VENV)) jax optax
+	$(BIN)/uv venv --quiet --clear --python $(CORE_PYTHON) $(VENV)-core
+	$(call install,$(VENV)-core) $(TESTED) jax optax
 	$(call install,$(VENV)-core) --no-deps .
 	$(VENV)-core/bin/python .ci/check_core.py
 
-# MaxText needs Python 3.12. If the main environment has another, uv finds or downloads it.
 test-maxtext: | $(BIN)/uv
-	$(BIN)/uv venv --quiet --clear --python $(if $(wildcard $(BIN)/python3.12),$(BIN)/python,3.12) $(VENV)-maxtext
-	$(call install,$(VENV)-maxtext) --constraint=constraints/py312.txt . -r experiments/maxtext/requirements.txt
+	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(VENV)-maxtext
+	$(call install,$(VENV)-maxtext) $(TESTED) . -r experiments/maxtext/requirements.txt
 	$(VENV)-maxtext/bin/python -m experiments.maxtext.check $(VENV)-maxtext/runs
 
 lint: $(BIN)/.dev
@@ -136,30 +135,28 @@ clean:
 
 # uv does not read pip's settings, such as a folder with a build of PyTorch for CPUs.
 install = $(BIN)/uv pip install --quiet --python $(1)/bin/python $(addprefix --find-links=,$(PIP_FIND_LINKS))
-# The constraints hold the versions that were tested; other Pythons take what pyproject.toml allows.
-tested = $(addprefix --constraint=,$(wildcard constraints/$(shell \
-	$(1)/bin/python -c 'import sys; print("py%d%d.txt" % sys.version_info[:2])')))
+TESTED := $(addprefix --constraint=,$(wildcard constraints/newest.txt))
 jaxlib = $$($(1)/bin/python -c 'import jaxlib.version as v; print(v.__version__)')
 REQUIREMENTS := pyproject.toml $(wildcard constraints/*.txt)
 
 $(BIN)/uv:
-	@test -n "$(PYTHON)" || { echo "error: Python 3.11 or newer is needed; set PYTHON=..."; exit 2; }
+	@test -n "$(PYTHON)" || { echo "error: Python 3.14 or 3.13 is needed; run uv python install 3.14, or set PYTHON=..."; exit 2; }
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check 'uv>=0.8'
 
 $(BIN)/.core $(BIN)/.dev: $(REQUIREMENTS) | $(BIN)/uv
-	$(call install,$(VENV)) $(call tested,$(VENV)) -e '.$(if $(filter %.dev,$@),[$(EXTRAS)])'
+	$(call install,$(VENV)) $(TESTED) -e '.$(if $(filter %.dev,$@),[$(EXTRAS)])'
 	touch $@ $(BIN)/.core
 
 $(BIN)/.keras: $(BIN)/.dev
-	$(call install,$(VENV)) $(call tested,$(VENV)) keras
+	$(call install,$(VENV)) $(TESTED) keras
 	touch $@
 
 $(OLDEST)/bin/python: | $(BIN)/uv
 	$(BIN)/uv venv --quiet --seed --python $(OLDEST_PYTHON) $(OLDEST)
 
 $(OLDEST)/bin/.dev: $(REQUIREMENTS) Makefile | $(OLDEST)/bin/python
-	$(call install,$(OLDEST)) $(call tested,$(OLDEST)) -e '.[dev]'
+	$(call install,$(OLDEST)) --constraint=constraints/oldest.txt -e '.[dev]'
 	$(call install,$(OLDEST)) -e '.[huggingface]' $(INTEROP)
 	touch $@
 

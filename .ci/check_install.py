@@ -1,6 +1,6 @@
 """Installs jaxdec as the README says, and checks that the README's examples reach their accuracy.
 
-Run: python3.13 .ci/check_install.py [--uv=PATH] [SOURCE]
+Run: python3.14 .ci/check_install.py [--uv=PATH] [SOURCE]
 
 The Python that runs this file gets a new environment, without constraints. SOURCE is what pip
 installs: this clone by default, or a wheel, or a URL such as git+file:///path/to/clone.
