@@ -1,6 +1,6 @@
 """Type aliases shared by the whole package."""
 
-from typing import Any, TypeAlias
+from typing import Any
 
-PyTree: TypeAlias = Any
+type PyTree = Any
 """A nested container of arrays. Type checkers cannot express its structure."""

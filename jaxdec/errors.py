@@ -10,7 +10,7 @@ import sys
 import traceback
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 __all__ = [
     "CheckpointError",
@@ -27,7 +27,6 @@ __all__ = [
     "TrainingInterruptedError",
 ]
 
-Factory = TypeVar("Factory", bound=Callable[..., Any])
 
 # Their frames can stand between the user's call and a warning.
 _LIBRARIES = {"jaxdec", "jax", "flax", "optax", "absl", *sys.stdlib_module_names}
@@ -136,7 +135,7 @@ def unsupported(package: str, name: str, consequence: str) -> str:
     )
 
 
-def lookup(
+def lookup[Factory: Callable[..., Any]](
     kind: str, table: Mapping[str, Factory], name: str, fields: Collection[str], given: int
 ) -> Factory:
     """Returns the factory called `name`, after checking that it accepts `fields`.

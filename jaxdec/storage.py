@@ -16,15 +16,15 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, Self, TypeAlias, TypeVar
+from typing import Any, Self
 
 from etils import epath
 from etils.epath import gpath
 
 from jaxdec.errors import CheckpointError, ConfigError, print_warning
 
-Path: TypeAlias = pathlib.Path | epath.Path
-PathLike: TypeAlias = str | os.PathLike[str]
+type Path = pathlib.Path | epath.Path
+type PathLike = str | os.PathLike[str]
 
 UPLOAD_SECONDS = 30.0
 # One slash is enough, because pathlib turns "gs://bucket" into "gs:/bucket".
@@ -38,7 +38,6 @@ _WHOLE = 2**26  # Files up to this many bytes are hashed completely.
 _PARTS, _PART = 64, 2**20  # The number and size of the chunks sampled from larger files.
 _CLIENT_MODULES = ("aiohttp", "gcsfs", "google")
 _PASSING_STATUSES = (408, 429, 500, 502, 503, 504)  # of HTTP
-T = TypeVar("T")
 
 RETRY_SECONDS = (0.2, 1.0, 4.0)  # Pauses between the attempts to read.
 # TensorStore's status codes for content that is missing, truncated or undecodable.
@@ -309,7 +308,7 @@ class Mirror:
                 self.upload()
 
 
-def retried(action: str, read: Callable[[], T]) -> T:
+def retried[T](action: str, read: Callable[[], T]) -> T:
     """Returns `read()`, and retries after a pause if it fails.
 
     Reads from network file systems sometimes fail temporarily.

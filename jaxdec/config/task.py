@@ -7,7 +7,7 @@ import os
 import pathlib
 import types
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import flax.linen as nn
 import jax
@@ -44,10 +44,10 @@ class Indexable(Protocol):
     def __getitem__(self, index: int, /) -> PyTree: ...
 
 
-Model: TypeAlias = nnx.Module | nn.Module | PyTree
-Loss: TypeAlias = Callable[..., jax.Array | tuple[jax.Array, *tuple[PyTree, ...]]]
-Data: TypeAlias = Mapping[str, PyTree] | Indexable | Iterable[PyTree]
-Trainable: TypeAlias = nnx.filterlib.Filter | PyTree  # A filter, or a tree of booleans.
+type Model = nnx.Module | nn.Module | PyTree
+type Loss = Callable[..., jax.Array | tuple[jax.Array, *tuple[PyTree, ...]]]
+type Data = Mapping[str, PyTree] | Indexable | Iterable[PyTree]
+type Trainable = nnx.filterlib.Filter | PyTree  # A filter, or a tree of booleans.
 
 
 @dataclasses.dataclass(frozen=True)

@@ -23,7 +23,7 @@ MAX_PENDING = 512  # Beyond this many unverified connections, the oldest is clos
 
 def accept(
     server: socket.socket, token: str, deadline: float
-) -> Generator[tuple[socket.socket, Message], None, None]:
+) -> Generator[tuple[socket.socket, Message]]:
     """Yields (socket, first message) for each client that proves it knows the secret `token`.
 
     The iteration ends at `deadline`.

@@ -23,7 +23,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -34,7 +34,6 @@ from jaxdec.errors import LeftBehindError, PeerTimeoutError, print_warning
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-T = TypeVar("T")
 CHUNK_BYTES = 1 << 26  # The largest MPI message. MPI's own limit is 2 GiB.
 FIRST_TAG = 2  # Smaller tags are reserved for control messages.
 _JSON_TAG, _ARRAY_TAG = range(FIRST_TAG)
@@ -242,7 +241,7 @@ class Transport:
                     del readers[0]
             self._drop_dead()
 
-    def wait(self, condition: Callable[[], T | None]) -> T:
+    def wait[T](self, condition: Callable[[], T | None]) -> T:
         """Polls until `condition` returns a true value, and returns that value."""
         sleep, began = 0.0, time.monotonic()
         while not (result := condition()):
@@ -426,7 +425,7 @@ class Transport:
                 "it rejoins when the run is resumed from a checkpoint"
             )
 
-    def call(self, function: Callable[[], T], *peers: int) -> T | None:
+    def call[T](self, function: Callable[[], T], *peers: int) -> T | None:
         """Calls `function`, an MPI operation with the ranks `peers`, and returns its result.
 
         Returns None if the operation fails because a process has died. Every rank in `peers` is
@@ -509,6 +508,7 @@ class Transport:
             case "outage":
                 self.outage = self.lost[self.rank] = message
             case "failed":
-                self.failed[source] = time.monotonic(), *message
+                code, reason = message
+                self.failed[source] = time.monotonic(), code, reason
             case _:
                 self._inbox.setdefault((run, channel), []).append((source, message))

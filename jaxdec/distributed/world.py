@@ -9,7 +9,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -34,7 +34,6 @@ from jaxdec.errors import (
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-T = TypeVar("T")
 # Defaults for Open MPI over TCP. With its own, a socket buffers a whole message, and the handshake
 # for the opposite direction queues behind it, so two models cross one after the other. With these,
 # buckets need no handshake, and larger messages are sent in fragments through a small send buffer.
@@ -188,7 +187,7 @@ class World:
         self.meet()
         self.transport.start_run()
 
-    def gather(self, value: T) -> list[T]:
+    def gather[T](self, value: T) -> list[T]:
         """Gathers `value` from all participating ranks into a list on the lowest of them.
 
         The other ranks get an empty list.
@@ -199,7 +198,7 @@ class World:
         self.send([leader], value)
         return []
 
-    def on_process_0(self, f: Callable[[], T], error: type[Exception]) -> T:
+    def on_process_0[T](self, f: Callable[[], T], error: type[Exception]) -> T:
         """Calls `f` on the lowest participating rank only, and returns its result on all ranks.
 
         If `f` raises an exception of type `error`, all ranks raise it. Any other exception appears
@@ -219,11 +218,11 @@ class World:
         self.send(others, {"value": value})
         return value
 
-    def broadcast(self, f: Callable[[], T]) -> T:
+    def broadcast[T](self, f: Callable[[], T]) -> T:
         """Calls `f` on the lowest participating rank only, and returns its result on all ranks."""
         return self.on_process_0(f, ConfigError)
 
-    def reduce(self, value: Any, combine: Callable[[list[Any]], T]) -> T:
+    def reduce[T](self, value: Any, combine: Callable[[list[Any]], T]) -> T:
         """Gathers every rank's `value`, and returns `combine(values)` on all participating ranks.
 
         `combine` runs only on the lowest participating rank.
@@ -231,7 +230,7 @@ class World:
         values = self.gather(value)
         return self.broadcast(lambda: combine(values))
 
-    def all_gather(self, value: T) -> list[T]:
+    def all_gather[T](self, value: T) -> list[T]:
         """Returns a list with the `value` of every participating process, on each of them."""
         # Relaying through one process would put n times as many bytes on its link.
         self.send([rank for rank in self.members if rank != self.rank], value)
@@ -344,7 +343,7 @@ class World:
             return
         job_file.announce_exit(code)
 
-    def _wait(self, condition: Callable[[], T | None], sender: int | None = None) -> T:
+    def _wait[T](self, condition: Callable[[], T | None], sender: int | None = None) -> T:
         """Polls until `condition` returns a true value, and raises if a process fails meanwhile.
 
         `sender` is the awaited rank, which is named in a warning if the wait is long.

@@ -1,6 +1,6 @@
 """The mixer, which gossips parameters and keeps the buffers of that: references and momentum."""
 
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import jax
 import optax
@@ -11,7 +11,7 @@ from jaxdec.gossip.gossip import Gossip
 from jaxdec.gossip.stacked import NodesGossip
 
 # "references" has a tree like the parameters for each neighbour, and "velocity" is such a tree.
-Buffers: TypeAlias = dict[str, Any]
+type Buffers = dict[str, Any]
 
 
 class ReferencesState(NamedTuple):

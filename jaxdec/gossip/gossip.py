@@ -7,7 +7,7 @@ on one device, and under `jax.shard_map`, which gives each node its own devices.
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -32,7 +32,6 @@ _NOT_THE_GRAPHS = (
 )
 # A function that returns lists of arrays. See `Gossip.map_shards`.
 OnShards = Callable[..., Sequence[list[jax.Array]]]
-_Subclass = TypeVar("_Subclass", bound="Gossip")
 
 
 @jax.tree_util.register_static
@@ -520,7 +519,7 @@ class Gossip:
             raise ValueError(_NOT_THE_GRAPHS)
         return self._on(topology)
 
-    def _copy_as(self, subclass: type[_Subclass], **changes: Any) -> _Subclass:
+    def _copy_as[Subclass: Gossip](self, subclass: type[Subclass], **changes: Any) -> Subclass:
         """Returns a `subclass` with this operator's options, and with the fields in `changes`."""
         fields = {x.name: getattr(self, x.name) for x in dataclasses.fields(Gossip)}
         return subclass(**fields | changes)

@@ -5,7 +5,7 @@ import functools
 import itertools
 import math
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Literal, NamedTuple, Protocol, TypeAlias
+from typing import Any, Literal, NamedTuple, Protocol
 
 import numpy as np
 
@@ -132,8 +132,8 @@ class Progress:
         self.keeps_model = True
 
 
-Callback: TypeAlias = Callable[[Progress], object]
-Mode: TypeAlias = Literal["min", "max"]
+type Callback = Callable[[Progress], object]
+type Mode = Literal["min", "max"]
 
 
 @dataclasses.dataclass(frozen=True)

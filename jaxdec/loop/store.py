@@ -4,7 +4,7 @@ import contextlib
 import functools
 import math
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
@@ -31,7 +31,6 @@ from jaxdec.workdir.checkpoint import (
 from jaxdec.workdir.state import TrainState
 from jaxdec.workdir.stored import Saved
 
-T = TypeVar("T")
 Note = Callable[[str], None]
 
 
@@ -202,7 +201,7 @@ class Store:
 
         return self.run.processes.on_first(read, ConfigError)
 
-    def read_newest(self, read: Callable[[Saved], T], note: Note) -> T | None:
+    def read_newest[T](self, read: Callable[[Saved], T], note: Note) -> T | None:
         """Calls `read` with the newest intact checkpoint. Returns None if there is no checkpoint.
 
         Damaged checkpoints are moved aside, provided that an earlier one exists.

@@ -309,7 +309,7 @@ def _rope(
     is_full = layer_type == _FULL
     base = config.get("rope_theta" if is_full else "rope_local_base_freq", base)
     key = "rope_scaling" if is_full and config.get("rope_scaling") else "rope_parameters"
-    rope = config.get(key) or {}
+    rope: Any = config.get(key) or {}
     rope = (rope.get(layer_type) or {}) if rope.keys() & {_FULL, _SLIDING} else rope
     base, kind = rope.get("rope_theta", base), rope.get("rope_type", rope.get("type", "default"))
     if rope.get("partial_rotary_factor") in _FIXED["partial_rotary_factor"]:

@@ -49,8 +49,8 @@ def remat(call: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
                 return block([trained.get(i, each) for i, each in enumerate(leaves)], *rest)
 
             d_trained, d_x, d_others = jax.vjp(of_trained, trained, after(d_y, x), others)[1](d_y)
-            first = [each[(0,) * each.ndim] for each in d_trained.values()]
-            return [d_trained.get(i) for i in range(len(leaves))], after(sum(first), d_x), d_others
+            first: Any = sum(each[(0,) * each.ndim] for each in d_trained.values())
+            return [d_trained.get(i) for i in range(len(leaves))], after(first, d_x), d_others
 
         again = jax.custom_vjp(block)
         again.defvjp(forward, backward, symbolic_zeros=True)

@@ -4,13 +4,10 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from jaxdec.errors import PeerTimeoutError
 from jaxdec.peers.session import Dialer, HubFullError, Session
 from jaxdec.peers.tasks import now, spawn
-
-T = TypeVar("T")
 
 OUTAGE_SECONDS = 3600.0  # A peer gives up on a hub that has been unreachable for this long.
 RETRY_SECONDS = 0.2
@@ -96,7 +93,7 @@ class HubConnection:
             await self.open(OUTAGE_SECONDS)
             note("connected to the hub again")
 
-    async def run(self, operation: Callable[[Session], Awaitable[T]]) -> T:
+    async def run[T](self, operation: Callable[[Session], Awaitable[T]]) -> T:
         """Returns `operation(session)`, which is repeated until the hub has answered.
 
         Raises:

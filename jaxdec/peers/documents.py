@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from jaxdec.errors import ConfigError
 from jaxdec.peers import PROTOCOL, records
@@ -11,8 +11,6 @@ from jaxdec.peers.connection import HubConnection
 from jaxdec.peers.records import LEASE_SECONDS, HistoryEntry, MessageError, PeerLease, Share
 from jaxdec.peers.session import HubStream, Session
 from jaxdec.peers.tasks import all_of, now
-
-T = TypeVar("T")
 
 SETTLE_SECONDS = 3.0  # After an outage, peers have this long to renew their leases.
 TURN_SECONDS = 2.0
@@ -109,7 +107,7 @@ class Documents:
 
         return await self.connection.run(add)
 
-    async def read(self, kind: type[T], key: str) -> tuple[T | None, int]:
+    async def read[T](self, kind: type[T], key: str) -> tuple[T | None, int]:
         """Returns a document and its revision, or (None, 0) if there is none."""
         found = await self.connection.run(lambda x: x.read(RUNS, f"{_RUNS}{self.run}.{key}"))
         return (None, 0) if found is None else (records.parse(kind, found.content), found.revision)
@@ -134,7 +132,7 @@ class Documents:
 
         return await self.connection.run(write)
 
-    async def agree(self, kind: type[T], key: str, proposed: T) -> T:
+    async def agree[T](self, kind: type[T], key: str, proposed: T) -> T:
         """Returns a document. If there is none yet, the first proposal becomes it."""
         while (found := (await self.read(kind, key))[0]) is None:
             await self.write(key, proposed, after=0)
@@ -219,7 +217,7 @@ class Documents:
         return [entry for entry, _ in found if entry is not None]
 
 
-async def _gather(read: Callable[[str], Coroutine[Any, Any, T]], keys: Sequence[str]) -> list[T]:
+async def _gather[T](read: Callable[[str], Coroutine[Any, Any, T]], keys: Sequence[str]) -> list[T]:
     found = []
     for i in range(0, len(keys), _AT_ONCE):
         found += await all_of(*map(read, keys[i : i + _AT_ONCE]))

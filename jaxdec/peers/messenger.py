@@ -4,7 +4,7 @@ import contextlib
 import os
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from jaxdec.peers import messages, options
 from jaxdec.peers.learner import Arrays, Observer
@@ -13,8 +13,6 @@ from jaxdec.peers.messages import Header, Spec
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.records import MessageError, PeerLease, Stored
 from jaxdec.peers.state_copy import Order
-
-T = TypeVar("T")
 
 POLL_SECONDS = 0.25
 OVERTIME = 1 / 3  # The wait for a fetch that is nearly complete, relative to its time so far.
@@ -62,7 +60,7 @@ class Messenger:
         self.peer.wait()
         self.waited += self.peer.now() - before
 
-    def result(self, future: Future[T]) -> T:
+    def result[T](self, future: Future[T]) -> T:
         """Waits for a call, and returns its result."""
         self.peer.wait_for(future, wait=self._tend_and_wait)
         return future.result()

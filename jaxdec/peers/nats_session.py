@@ -6,7 +6,7 @@ import ssl
 import urllib.parse
 import urllib.request
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import aiohttp
 import nats.errors
@@ -20,8 +20,6 @@ from jaxdec.peers import certificates
 from jaxdec.peers.invitation import Invitation
 from jaxdec.peers.session import Handler, HubFullError, HubStream, Message, StreamContents
 from jaxdec.peers.tasks import now, spawn
-
-T = TypeVar("T")
 
 CONNECT_SECONDS = 10
 CHECK_SECONDS = 0.25
@@ -170,7 +168,7 @@ class NatsSession:
             return HostsError(f"the hub refuses this peer ({text}); ask its operator to allow that")
         return None
 
-    async def _call(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _call[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs a call of the library, and turns its errors into those that `Session` documents."""
         try:
             return await self._until_ended(work)
@@ -189,7 +187,7 @@ class NatsSession:
         except _NETWORK_ERRORS as error:
             raise self._refusal() or ConnectionError(str(error)) from None
 
-    async def _until_ended(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _until_ended[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Awaits `work`, but raises TimeoutError once the session has ended."""
         task = asyncio.current_task()
         assert task is not None
@@ -205,7 +203,7 @@ class NatsSession:
             if task.cancelling() > cancellations:  # The library ignores that while it flushes.
                 raise asyncio.CancelledError
 
-    async def _if_found(self, work: Coroutine[Any, Any, T]) -> T | None:
+    async def _if_found[T](self, work: Coroutine[Any, Any, T]) -> T | None:
         async def attempt() -> T | None:
             with contextlib.suppress(errors.NotFoundError):
                 return await work

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from jaxdec.errors import ConfigError, PeerTimeoutError, suggestion
 from jaxdec.peers import disk, documents, run_record
@@ -10,8 +10,6 @@ from jaxdec.peers.connection import HubConnection
 from jaxdec.peers.records import PeerLease, RunState, StepCounts
 from jaxdec.peers.session import Dialer, HubFullError
 from jaxdec.peers.work import by_machine, share_of
-
-T = TypeVar("T")
 
 SECONDS = 60.0
 
@@ -27,7 +25,7 @@ class HubRun(NamedTuple):
     work: dict[tuple[int, str], StepCounts]  # By node and name, also of the peers that have left.
 
 
-async def _connected(
+async def _connected[T](
     dialer: Dialer, work: Callable[[HubConnection, disk.Space], Awaitable[T]]
 ) -> T:
     await (connection := HubConnection(dialer)).open()

@@ -16,16 +16,13 @@ import threading
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Self
 
 from jaxdec.errors import HostsError
 from jaxdec.peers import events, sidecar
 from jaxdec.peers.member import Member
 from jaxdec.peers.options import Options
 from jaxdec.peers.records import RunState
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 EXIT_SECONDS = 20.0
 # Otherwise glibc returns the memory of each piece of an update, and the kernel zeroes it again.
@@ -93,7 +90,7 @@ class Peer:
         """Returns an unused path in the private folder that both processes share."""
         return os.path.join(self._folder, str(next(self._numbers)))
 
-    def call(
+    def call[**P, T](
         self,
         method: Callable[Concatenate[Member, P], Coroutine[Any, Any, T]],
         *args: P.args,
@@ -106,7 +103,7 @@ class Peer:
         self._send(sidecar.MemberCall(number, method, args, kwargs))
         return future
 
-    def result(self, future: Future[T]) -> T:
+    def result[T](self, future: Future[T]) -> T:
         """Waits for a call, and returns its result."""
         self.wait_for(future)
         return future.result()

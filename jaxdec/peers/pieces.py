@@ -3,15 +3,13 @@
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from jaxdec.peers import messages
 from jaxdec.peers.connection import HubConnection
 from jaxdec.peers.records import MessageError
 from jaxdec.peers.session import HubStream
 from jaxdec.peers.tasks import cancel_all, now
-
-T = TypeVar("T")
 
 # The TCP connections that share a transfer. With long round trips, one connection fills neither a
 # fast link, because its buffers are limited, nor a link that loses packets.
@@ -31,7 +29,7 @@ def piece_size(size: int, max_payload: int) -> int:
     return min(max(size // MIN_PIECES, MIN_PIECE), PIECE, max_payload // 2)
 
 
-async def pipelined(
+async def pipelined[T](
     move: Callable[[int, T], Coroutine[Any, Any, float]],
     pieces: Sequence[T],
     size: int,

@@ -7,11 +7,9 @@ import math
 import re
 import types
 import typing
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from jaxdec.peers import UNRECORDED_PROTOCOL
-
-T = TypeVar("T")
 
 LEASE_SECONDS = 15.0
 LAG = 2  # A peer whose model is more than this many rounds old must catch up.
@@ -354,7 +352,7 @@ def encode(document: Any) -> bytes:
     return json.dumps(document, default=vars, separators=(",", ":")).encode()
 
 
-def parse(kind: type[T], content: bytes) -> T:
+def parse[T](kind: type[T], content: bytes) -> T:
     r"""Parses JSON text as a value of the type `kind`. Control characters in strings become "?".
 
     Raises:

@@ -11,7 +11,6 @@ import math
 import statistics
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 import numpy as np
 
@@ -34,8 +33,6 @@ from jaxdec.peers.plan import PATIENCE_SECONDS, ROUND_TRIPS, Kind, Plan
 from jaxdec.peers.records import LAG, MessageError, Phase, RunState, Saving, StepCounts
 from jaxdec.peers.sparse_averaging import SparseAveraging
 from jaxdec.peers.work import Account, by_machine
-
-T = TypeVar("T")
 
 LEAVE_SECONDS = 60.0  # The last peer to leave gives up its upload after this long without progress.
 REPORT_SECONDS = 1.0
@@ -257,7 +254,7 @@ class PeerLoop:
             )
         self._observer.note(f"the run {name} has already ended, so this peer only gets its model")
 
-    def _briefly(self, call: Future[T], seconds: float) -> T | None:
+    def _briefly[T](self, call: Future[T], seconds: float) -> T | None:
         """Returns the result of a call, or None once nothing has been sent for `seconds`."""
         peer = self._peer
         sent = -1

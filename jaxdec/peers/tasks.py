@@ -4,9 +4,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Collection, Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 ENCODED_PER_SECOND = 4e7  # The bytes of 2-bit updates that a core can encode.
 
@@ -18,13 +16,13 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
+def run[T](work: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, without the warning that the client library causes when TLS closes."""
     logging.getLogger("asyncio").addFilter(lambda record: "eof_received" not in record.getMessage())
     return asyncio.run(work)
 
 
-def spawn(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def spawn[T](work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Starts a task, and keeps it from being garbage collected."""
     _running.add(task := asyncio.create_task(work))
     task.add_done_callback(_running.discard)
@@ -63,7 +61,7 @@ async def repeat(
                 await early.wait()
 
 
-async def first_of(*works: Coroutine[Any, Any, T]) -> T:
+async def first_of[T](*works: Coroutine[Any, Any, T]) -> T:
     """Returns or raises what the first of `works` to end does, and cancels the others."""
     tasks = [asyncio.create_task(work) for work in works]
     try:
@@ -73,7 +71,7 @@ async def first_of(*works: Coroutine[Any, Any, T]) -> T:
         await cancel_all(tasks)
 
 
-async def all_of(*works: Coroutine[Any, Any, T]) -> list[T]:
+async def all_of[T](*works: Coroutine[Any, Any, T]) -> list[T]:
     """Returns the results of `works`. If one fails, it cancels the others and raises that error."""
     tasks = [asyncio.create_task(work) for work in works]
     try:

@@ -141,7 +141,7 @@ def make_value_fn(
     """
     if accumulate == 1 and WEIGHT not in objective.metrics and not objective.scales_loss:
         return lambda params, others: objective(params, *others, train=True)[0]
-    options = dict(sharing, accumulate=accumulate, with_value=True)
+    options: dict[str, Any] = dict(sharing, accumulate=accumulate, with_value=True)
     # XLA cannot remove an unused backward pass from the loop that repeats overflows, and JAX cannot
     # transpose that loop. So the value and second derivatives do without it.
     once = make_gradient(dataclasses.replace(objective, repeats_overflows=False), **options)
@@ -283,7 +283,8 @@ def _microbatch_gradient(
     def differentiate(scale: jax.Array | None) -> loss_scale.GradientResult:
         own = statistics.statistics if isinstance(statistics, StateWithAssignments) else statistics
         old = pick_leaves(own, objective.overwritten)
-        value, backward, (metrics, changed) = jax.vjp(loss_fn, params, old, has_aux=True)
+        value, backward, aux = jax.vjp(loss_fn, params, old, has_aux=True)
+        metrics, changed = aux
         weight = metrics.pop(WEIGHT, jnp.ones((), value.dtype))
         share = jnp.ones_like(value)
         if total is not None:

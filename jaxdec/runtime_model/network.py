@@ -261,7 +261,7 @@ class NetworkRound:
         `ready` holds the time at which each node can start sending. `free` holds the time at which
         each link is next idle, and is updated in place.
         """
-        busy = self._sent[1] * self._network.between.seconds(self._size)
+        busy: np.ndarray = self._sent[1] * self._network.between.seconds(self._size)
         shared = self._network.devices // self._network.nics
         before = free.get("out", np.full_like(ready, -np.inf))
         if shared == 1:

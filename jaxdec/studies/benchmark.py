@@ -54,7 +54,8 @@ def benchmark(problem: str, methods: Mapping[str, Mapping[str, Any]]) -> Compari
         isinstance(x, Mapping) for x in methods.values()
     ):
         raise errors.ConfigError(f"{methods=} must be a dict like {{'dsgd': {{}}}}")
-    shared = PROBLEMS[problem]() | {"nodes": NODES, "topology": "ring", "lift": "simulate"}
+    shared = PROBLEMS[problem]()
+    shared.update(nodes=NODES, topology="ring", lift="simulate")
     steps, outcomes, results = shared["steps"], {}, {}
     for name, arguments in methods.items():
         variants = {name: {"optimizer": name, **arguments}}

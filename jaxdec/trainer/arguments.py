@@ -8,7 +8,7 @@ import os
 import re
 import reprlib
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -36,7 +36,7 @@ with epy.lazy_imports():
     import scipy.sparse
 
 # The iterable is a NetworkX graph. Naming its type would import NetworkX in every run.
-Graph: TypeAlias = (
+type Graph = (
     str
     | os.PathLike[str]
     | Mapping[str, object]

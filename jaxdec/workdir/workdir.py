@@ -5,7 +5,7 @@ import json
 import platform
 import shlex
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from flax.traverse_util import unflatten_dict
 from ml_collections import ConfigDict
@@ -17,8 +17,6 @@ from jaxdec.config.saved_fields import by_dotted_name
 from jaxdec.errors import ConfigError, print_warning
 from jaxdec.storage import read_if_exists, retried, write_whole
 from jaxdec.workdir import per_node
-
-T = TypeVar("T")
 
 OUTPUTS = ("summary.json", "metrics.jsonl", "checkpoints", "plots")
 DIVERGED = "diverged.txt"  # It tells a study that the run has ended without a result.
@@ -301,7 +299,7 @@ def saved_config(folder: storage.Path, named: str) -> ConfigDict:
     return _parsed(folder, named, serialization.to_config)
 
 
-def _parsed(folder: storage.Path, named: str, parse: Callable[..., T]) -> T:
+def _parsed[T](folder: storage.Path, named: str, parse: Callable[..., T]) -> T:
     try:
         content = _json(folder / "config.json")
     except (OSError, ValueError) as error:

@@ -39,7 +39,7 @@ class CheckedJit:
     ):
         self._f, self._static = f, tuple(static_argnames)
         self._donates = (donate_argnums,) if isinstance(donate_argnums, int) else (*donate_argnums,)
-        self._options = options | {"static_argnames": self._static}
+        self._options: dict[str, Any] = options | {"static_argnames": self._static}
         self._jit = jax.jit(f, donate_argnums=self._donates, **self._options)
         self._programs: dict[Any, Callable[..., Any]] = {}
 

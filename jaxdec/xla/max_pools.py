@@ -36,7 +36,7 @@ def rule_for(equation: core.JaxprEqn) -> Callable[..., jax.Array] | None:
 def _entries(x: jax.Array, params: dict[str, Any]) -> list[jax.Array]:
     """Returns the first entry of all windows, then the second, and so on."""
     window, strides = params["window_dimensions"], params["window_strides"]
-    x = lax.pad(x, np.array(-np.inf, x.dtype), [(*ends, 0) for ends in params["padding"]])
+    x = lax.pad(x, np.array(-np.inf, x.dtype), [(low, high, 0) for low, high in params["padding"]])
     span = np.subtract(x.shape, window) + 1
     return [lax.slice(x, at, tuple(span + at), strides) for at in np.ndindex(window)]
 

@@ -2,7 +2,7 @@
 
 import functools
 from collections.abc import Callable
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import jax
 from jax.extend import core
@@ -10,15 +10,12 @@ from jax.extend import core
 from jaxdec.xla import internals
 from jaxdec.xla.jaxpr_edit import evaluate
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
-
-def entry_point(f: Callable[_P, _T]) -> Callable[_P, _T]:
+def entry_point[**P, T](f: Callable[P, T]) -> Callable[P, T]:
     """Makes a function run without the mesh that its caller may have set by `jax.set_mesh`."""
 
     @functools.wraps(f)
-    def without_mesh(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def without_mesh(*args: P.args, **kwargs: P.kwargs) -> T:
         if jax.sharding.get_abstract_mesh().empty or internals.is_tracing():
             return f(*args, **kwargs)
         with jax.set_mesh(None):

@@ -77,7 +77,7 @@ def _order(closed: Any, is_donated: Sequence[bool]) -> tuple[tuple[int, ...], tu
     # JAX gives each result the first donated argument of its type that is still free.
     free: dict[Any, collections.deque[int]] = collections.defaultdict(collections.deque)
     for aval, position, donates in zip(
-        closed.in_avals, np.argsort(inputs), is_donated, strict=True
+        closed.in_avals, np.argsort(inputs).tolist(), is_donated, strict=True
     ):
         if donates:
             free[shape_and_dtype(aval)].append(position)

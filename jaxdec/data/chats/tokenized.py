@@ -202,7 +202,7 @@ def _load(entry: pathlib.Path, version: str) -> TokenizedFile | None:
 
 
 def _save(entry: pathlib.Path, version: str, file: TokenizedFile) -> None:
-    arrays = file._asdict() | {"notes": json.dumps(file.notes), "version": version}
+    arrays: dict[str, Any] = file._asdict() | {"notes": json.dumps(file.notes), "version": version}
     try:
         entry.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix="incomplete.", dir=entry.parent) as folder:

@@ -85,7 +85,7 @@ def divided(pairs: Sequence[tuple[str, str]]) -> dict[str, list[tuple[str, str]]
     held_out = min(1000, len(pairs) // 10)
     ends = [len(pairs) - 2 * held_out, len(pairs) - held_out]
     parts = zip(translation.SPLITS, np.split(order, ends), strict=True)
-    return {split: [pairs[index] for index in part] for split, part in parts}
+    return {split: [pairs[index] for index in part.tolist()] for split, part in parts}
 
 
 def prepare(

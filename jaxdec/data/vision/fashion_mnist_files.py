@@ -49,7 +49,7 @@ def read_idx(path: pathlib.Path) -> np.ndarray:
             f"{path} does not match Fashion-MNIST's checksum; fetch it again from {URL}"
         )
     axes = content[3]
-    shape = np.frombuffer(content, ">u4", count=axes, offset=4)
+    shape = np.frombuffer(content, ">u4", count=axes, offset=4).tolist()
     return np.frombuffer(content, np.uint8, offset=4 + 4 * axes).reshape(shape)
 
 

@@ -8,7 +8,7 @@ import statistics
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -22,7 +22,6 @@ from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.worker import POLL
 from jaxdec.errors import PeerLostError
 
-T = TypeVar("T")
 ASK, REPLY = "ask", "reply"  # The channels of the headers.
 TIMEOUT_EXCHANGES = 10.0  # A process times out after this many typical exchanges,
 MIN_TIMEOUT, MAX_TIMEOUT = 3.0, 60.0  # but within these limits, in seconds.
@@ -257,7 +256,7 @@ class MpiEndpoint:
             return [aligned_empty(x.shape, x.dtype) for x in likes]
         return [pinned.empty(x.shape, x.dtype, self._pinned) for x in likes]
 
-    def _wait(self, condition: Callable[[], T | None], peer: int | None = None) -> T:
+    def _wait[T](self, condition: Callable[[], T | None], peer: int | None = None) -> T:
         """Waits until `condition()` returns a true value, and sends heartbeats meanwhile.
 
         Returns that value. Raises `PeerLostError` if the worker `peer` dies or times out first.

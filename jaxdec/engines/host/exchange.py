@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -19,7 +19,6 @@ from jaxdec.distributed.transport import FIRST_TAG, IDLE_SLEEP, MAX_SLEEP, MIN_S
 from jaxdec.distributed.world import World, ring_reduce
 from jaxdec.engines.host.rounds import NeighbourTable
 
-T = TypeVar("T")
 IN_FLIGHT = 2  # Concurrent sends. With more, the first bucket would arrive as late as the last.
 TAGS_PER_LANE = 1 << 15
 Arrived = Future[list[np.ndarray]]
@@ -152,7 +151,7 @@ class BackgroundExchange:
         self._active.append((protocol, []))
         self._wake.set()
 
-    def get(self, arrived: "Future[T]") -> T:
+    def get[T](self, arrived: "Future[T]") -> T:
         """Waits for arrays from other nodes, and returns them.
 
         `arrived` is the future that the method `start` returned when the transfer began.

@@ -3,13 +3,10 @@
 import contextlib
 import secrets
 from collections.abc import Callable
-from typing import TypeVar
 
 from jaxdec import storage
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
-
-T = TypeVar("T")
 
 
 class Disks:
@@ -45,7 +42,7 @@ class Disks:
             with contextlib.suppress(OSError):
                 markers[-1].unlink()
 
-    def on_each(self, f: Callable[[], T], error: type[Exception]) -> T | None:
+    def on_each[T](self, f: Callable[[], T], error: type[Exception]) -> T | None:
         """Calls `f` once per copy of the workdir, in a process that has access to that copy.
 
         All processes get the same return value: the first result of `f` that is not None. If any

@@ -64,7 +64,8 @@ class MpiEvaluation(Evaluation):
         own = sum(
             jax.tree.leaves(jax.tree.map(lambda x, m: squared(np.asarray(x), m), params, mean))
         )
-        return np.sqrt(self._world.reduce(own, lambda every: sum(every) / len(every)))
+        mean_square = self._world.reduce(own, lambda every: sum(every) / len(every))
+        return np.asarray(np.sqrt(mean_square))
 
     def _evaluate(
         self,

@@ -7,7 +7,6 @@ its training state in host memory, so that all can roll back to the same recent 
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from jaxdec.config import elastic
 from jaxdec.config.settings import Settings, resolve
@@ -22,8 +21,6 @@ from jaxdec.loop.reporting.metrics import RunLog
 from jaxdec.loop.run_context import RunContext
 from jaxdec.run.run import Run
 from jaxdec.workdir.state import TrainState
-
-T = TypeVar("T")
 
 
 @dataclasses.dataclass
@@ -107,7 +104,7 @@ def for_survivors(run: Run, snapshots: Snapshots) -> Run:
     return elastic.build_for_job(run.config, processes, rebuild)
 
 
-def train_with_survivors(world: World, train: Callable[[Snapshots], T]) -> T:
+def train_with_survivors[T](world: World, train: Callable[[Snapshots], T]) -> T:
     """Calls `train` until it completes without a process dying, and returns its result.
 
     Between two calls, `world` shrinks to the survivors. `train` receives a `Snapshots` object, and

@@ -192,7 +192,7 @@ def _draw_nodes(
     for low, alpha in ((10, 0.15), (25, 0.35)):
         known = (row[np.isfinite(row)] for row in by_node)  # An absent node has no value.
         band = [np.percentile(x, [low, 100 - low]) if len(x) else [np.nan] * 2 for x in known]
-        axes.fill_between(steps, *np.transpose(band), color=color, alpha=alpha, linewidth=0)
+        axes.fill_between(steps, *np.array(band).T, color=color, alpha=alpha, linewidth=0)
         text = f"{label}, {low}–{100 - low} % of nodes"
         axes.plot([], [], color=color, alpha=alpha, linewidth=7, label=text)
 

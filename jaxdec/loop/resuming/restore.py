@@ -106,7 +106,8 @@ def conversion_from(source: SourceCheckpoint, run: Run) -> conversion.Conversion
 def _plan(source: SourceCheckpoint, run: Run) -> dict[str, Any]:
     """Returns the fields of the conversion, for JSON."""
     named = f"config.restore={source.folder}"
-    before = workdir.read_config(source.folder, named) | {"nodes": source.nodes}
+    before = workdir.read_config(source.folder, named)
+    before["nodes"] = source.nodes
     arrays = StoredState(source.folder, source.step).arrays(run.program.abstract_state())
     if by_label := node_labels.sources(source.folder, source.nodes, run.data):
         before["topology"]["order"] = by_label  # Even the same matrix then links other nodes.

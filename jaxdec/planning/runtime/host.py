@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import jax
 import numpy as np
@@ -19,8 +19,6 @@ from jaxdec.loop.run_context import no_gc_of_existing_objects
 from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
 from jaxdec.topology import Topology
-
-T = TypeVar("T")
 
 
 class Steps(NamedTuple):
@@ -51,7 +49,7 @@ class _Stopwatch(BackgroundExchange):
         self._started.append(super().start(step, number, message))
         return self._started[-1]
 
-    def get(self, arrived: "Future[T]") -> T:
+    def get[T](self, arrived: "Future[T]") -> T:
         began = time.perf_counter()
         found = super().get(arrived)
         self.waited += time.perf_counter() - began

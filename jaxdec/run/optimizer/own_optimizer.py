@@ -4,7 +4,7 @@ import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 import jax
 import numpy as np
@@ -19,7 +19,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.run.optimizer.algorithm import Factory
 
-Optimizer: TypeAlias = (
+type Optimizer = (
     optax.GradientTransformation
     | optax.MultiSteps
     | Callable[[Gossip], optax.GradientTransformation | optax.MultiSteps]
