@@ -11,23 +11,12 @@ permissions:
   contents: read
 
 jobs:
-  # CI runs `make test` with Python 3.11 and 3.12. Here it has the tested versions for 3.13.
-  python313:
-    runs-on: ubuntu-latest
-    timeout-minutes: 30
-    container:
-      image: python:3.13-bookworm
-      options: --init
-    steps:
-      - uses: actions/checkout@v4
-      - run: make PYTHON=python3.13 lint test
-
   latest:
     runs-on: ubuntu-latest
     timeout-minutes: 360
     # The multi-host tests create network namespaces and start Debian's Slurm, which needs root.
     container:
-      image: python:3.13-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size=2g
     env:
       TEST_WITH_DEFAULTS: 1  # of XLA and Python
@@ -35,8 +24,8 @@ jobs:
       PYTEST_ADDOPTS: --deselect=tests/install_test.py::test_an_upper_bound_is_the_newest_tested_version
     steps:
       - uses: actions/checkout@v4
-      - name: Remove the upper bounds, and the constraints of this Python
-        run: sed -i -E 's/,<=[0-9.]+"/"/' pyproject.toml && rm constraints/py313.txt
+      - name: Remove the upper bounds, and the constraints of the newest versions
+        run: sed -i -E 's/,<=[0-9.]+"/"/' pyproject.toml && rm constraints/newest.txt
       - run: .ci/install-packages
       - run: python .ci/check_install.py
       - run: make EXTRAS=dev,audit-tpu test-all

@@ -4,12 +4,11 @@ The step runs under `vmap`, sharded over the mesh axis "node". It therefore sees
 was written for, which it would not inside a partly manual `shard_map`.
 """
 
-import contextlib
 import functools
 import itertools
 import sys
 import weakref
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 from typing import Any
 
 import jax
@@ -257,6 +256,10 @@ class Step:
             raise ValueError(
                 f"a step with buffers cannot run under vmap, jit or scan; {_CALL_FROM_PYTHON}"
             )
+        if self.options and internals.is_staging():  # JAX drops the options of a nested `jit`.
+            raise ValueError(
+                f"a step from nodes.jit cannot run under jit or scan; {_CALL_FROM_PYTHON}"
+            )
         if self.buffers is None:
             self.reset(state)
         program, (state, buffers, arguments, seed) = self._prepare(state, (args, kwargs), phase)
@@ -274,7 +277,7 @@ class Step:
             self._checked.add(layout)
         gossip, is_concrete = self.nodes.gossip, not internals.is_tracing()
         has_references = is_concrete and gossip.few_bits and self.kind != "all-reduce"
-        with _explaining_outer_jit(), explaining_deleted((state, buffers, arguments)):
+        with explaining_deleted((state, buffers, arguments)):
             if is_concrete:
                 self._watch.check(state)
             if has_references:
@@ -509,19 +512,6 @@ class Step:
             arrays.append(x)
             in_axes.append(0)
         return jax.tree.unflatten(structure, arrays), jax.tree.unflatten(structure, in_axes)
-
-
-@contextlib.contextmanager
-def _explaining_outer_jit() -> Iterator[None]:
-    """Rewords JAX's error for XLA options in a nested `jit`, which the user has not passed."""
-    try:
-        yield
-    except ValueError as error:
-        if "`compiler_options` can only be passed" not in str(error) or not internals.is_tracing():
-            raise
-        raise ValueError(
-            f"a step from nodes.jit cannot run under jit or scan; {_CALL_FROM_PYTHON}"
-        ) from error
 
 
 def _split_among_nodes(x: jax.Array, axis: int, mesh: Mesh) -> jax.Array:

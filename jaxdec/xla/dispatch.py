@@ -73,7 +73,7 @@ class PhasedJit:
             out_shardings=out_shardings,
         )
         self._jit = jitted(compiler_options=compiler_options)
-        self._inner = jitted()  # A nested `jax.jit` does not accept compiler options.
+        self._inner = jitted()  # A nested `jax.jit` refuses or ignores compiler options.
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Calls the function. Donated arrays cannot be used afterwards."""

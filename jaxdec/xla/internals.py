@@ -154,6 +154,11 @@ def is_tracing() -> bool:
     return trace_state() != _top_level_trace_state()
 
 
+def is_staging() -> bool:
+    """Returns whether operations become part of an outer program, as under `jit` or `scan`."""
+    return is_tracing() and isinstance(jax.lax.iota(np.int32, 1), jax.core.Tracer)
+
+
 def trace_state() -> object:
     """Returns an object that is equal only within the same JAX trace."""
     return core.get_opaque_trace_state(convention="nnx")
