@@ -111,8 +111,9 @@ class Code:
         self, fields: Mapping[str, Any], folder: storage.Path, sources: Mapping[str, str]
     ) -> dict[str, Any]:
         """Reads a workdir's digests. Those of unchanged `sources` and runs get today's form."""
-        same = {migration.of_module(name, x): _digest(name, x) for name, x in sources.items()}
-        same[migration.of_run(fields, self.modules(fields))] = self.of_config(fields)
+        same = dict.fromkeys(migration.of_run(fields, self.modules(fields)), self.of_config(fields))
+        for name, source in sources.items():
+            same |= dict.fromkeys(migration.of_module(name, source), _digest(name, source))
         return {name: same.get(x, x) for name, x in workdir.read_or_empty(folder / FILE).items()}
 
 

@@ -83,7 +83,7 @@ class Edits:
                 return True
         fields = config.to_dict() | {"task": {"file": config.task.file, "source": source}}
         former = migration.of_run(fields, self._code.modules(fields))
-        return used not in (self._code.of_config(fields), former)
+        return used not in (self._code.of_config(fields), *former)
 
 
 def _read(path: str) -> str | None:
@@ -95,7 +95,7 @@ def _read(path: str) -> str | None:
 
 def _differs(source: str | None, digest: str | None) -> bool:
     now = _digest(source)
-    return digest not in (now, source and now and migration.of_file(source))
+    return digest != now and not (source and now and digest in migration.of_file(source))
 
 
 @functools.cache
