@@ -48,7 +48,7 @@ class DriftCheck:
         arrays, compare = _like_parameters(state), _differ
         if feedback.is_delayed(state):  # Only the optimizers agree, and only up to rounding.
             arrays, compare = {k: x for k, x in arrays.items() if _WRAPPED in k}, _are_apart
-        differs = self._computed(compare, arrays)
+        differs = self._evaluate(compare, arrays)
         if names := [name for name in differs if differs[name]]:
             raise ValueError(
                 f"state{names[0]} differs between nodes, and an all-reduce of gradients never "
@@ -73,7 +73,7 @@ class DriftCheck:
         if not copies:
             return None
         needed = {*copies}.union(*copies.values())
-        found = self._computed(_sketches, {name: arrays[name] for name in needed})
+        found = self._evaluate(_sketches, {name: arrays[name] for name in needed})
         for name, candidates in copies.items():
             ahead, ahead_norm = found[name]
             # One array is the parameter. Others may be its moving average, or a fixed reference.
@@ -83,7 +83,7 @@ class DriftCheck:
                 return next(iter(moved))
         return None
 
-    def _computed(self, f: Callable[[PyTree], PyTree], arrays: dict[str, jax.Array]) -> PyTree:
+    def _evaluate(self, f: Callable[[PyTree], PyTree], arrays: dict[str, jax.Array]) -> PyTree:
         with jax.transfer_guard("allow"):
             return jax.device_get(jax.jit(f, out_shardings=self._everywhere)(arrays))
 

@@ -36,7 +36,7 @@ class RoundContext:
     sent: list[jax.ShapeDtypeStruct] = dataclasses.field(default_factory=list)  # In the first call.
     kind: Kind = "plain"  # The kind of that call.
 
-    def note(self, arrays: Arrays) -> None:
+    def record_shapes(self, arrays: Arrays) -> None:
         """Records one node's arrays in a call of gossip."""
         self.sent = self.sent or [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in arrays]
 
@@ -104,6 +104,10 @@ class NodesGossip(Gossip):
         *,
         every: int = 1,
     ) -> PyTree:
+        """Returns W X − X for one node's `tree`, or zeros in a step that sends nothing.
+
+        The user's step runs under `vmap`, so the batching rule below sees all nodes' arrays.
+        """
         del key
         leaves, structure = jax.tree.flatten(tree)
         if not all(jnp.issubdtype(jnp.result_type(x), jnp.floating) for x in leaves):
@@ -111,7 +115,7 @@ class NodesGossip(Gossip):
         if every != 1:
             refuse(f"gossip(..., {every=})")
         round_ = _round_context()
-        round_.note(leaves)
+        round_.record_shapes(leaves)
         step_check.mark_sent(leaves)
         if round_.phase is None:
             return jax.tree.map(jnp.zeros_like, tree)
@@ -125,14 +129,14 @@ class NodesGossip(Gossip):
         def _(size: int, batched: Any, leaves: Arrays, key: jax.Array | None) -> tuple[Arrays, Any]:
             deltas = [jnp.zeros_like(x) for x in leaves]
             places = [i for i, differs in enumerate(batched[0]) if differs]
-            found = self._of_optimizer(round_, size, [leaves[i] for i in places], key)
+            found = self._exchange_stacked(round_, size, [leaves[i] for i in places], key)
             for i, delta in zip(places, found, strict=True):
                 deltas[i] = delta
             return deltas, batched[0]
 
         return jax.tree.unflatten(structure, exchange(leaves, round_.key))
 
-    def _of_optimizer(
+    def _exchange_stacked(
         self, round_: RoundContext, rows: int, sent: Arrays, key: jax.Array | None
     ) -> Arrays:
         assert round_.phase is not None
@@ -189,7 +193,7 @@ class NodesGossip(Gossip):
     ) -> Sequence[Arrays]:
         del specs
         round_ = _round_context()
-        round_.note(lists[0])
+        round_.record_shapes(lists[0])
         if round_.phase is None:
             return alone(*lists)
 

@@ -173,6 +173,10 @@ class ValueGraph:
         return [self._index(_Value("cond", (index, *x))) for x in zip(*results, strict=True)]
 
     def _constant(self, x: Any, variable: Any = None) -> int:
+        """Returns the index of the constant `x`, which a jaxpr may hold in `variable`.
+
+        The exact hash merges equal constants within this graph. Only the digest is stored.
+        """
         if variable is not None and _is_reference(variable):  # Training changes its content.
             return self._index(_Value("reference", tag=id(x)))
         x = np.asarray(jax.random.key_data(x) if is_key(x) else x)

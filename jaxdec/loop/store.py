@@ -281,13 +281,13 @@ class Store:
         return fingerprint.check_unfinished(self.run, folder, self)
 
     def _record_identity(self, folder: storage.Path) -> None:
-        """Marks outdated scores, and updates fingerprint.json. It needs the former config.json."""
+        """Marks outdated scores and writes fingerprint.json, before config.json is overwritten."""
         content, has_other_scores = self._check_unfinished(folder)
         corrected = corrections.of_run(self.run)
 
         def update() -> None:
             has_other_rules = corrections.note(corrected, folder)
-            scoring.mark(self.run, folder, has_other_task=has_other_scores or has_other_rules)
+            scoring.mark(self.run, folder, scoring_changed=has_other_scores or has_other_rules)
             fingerprint.write(folder, content)
 
         self.on_each_disk(update, CheckpointError)

@@ -95,10 +95,10 @@ def _expand(low: jax.Array, b: jax.Array) -> jax.Array:
     return low @ b
 
 
-def _backward(inputs: tuple[jax.Array, jax.Array], d_y: jax.Array) -> tuple[jax.Array, jax.Array]:
+def _expand_vjp(inputs: tuple[jax.Array, jax.Array], d_y: jax.Array) -> tuple[jax.Array, jax.Array]:
     low, b = inputs
     leading = tuple(range(low.ndim - 1))
     return d_y @ b.T, jnp.tensordot(low, d_y, (leading, leading))
 
 
-_expand.defvjp(lambda low, b: (low @ b, (low, b)), _backward)
+_expand.defvjp(lambda low, b: (low @ b, (low, b)), _expand_vjp)

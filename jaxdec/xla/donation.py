@@ -58,8 +58,8 @@ class CheckedJit:
         return getattr(self.__dict__["_jit"], name)
 
     def _safe_function(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[..., Any]:
-        """Returns a function that computes the right results for arguments like these."""
-        if not (merged := merged_results(self._jit.lower(*args, **kwargs).compile())):
+        """Donates all arguments if XLA keeps the results apart, and else some or none of them."""
+        if not (merged := results_sharing_a_buffer(self._jit.lower(*args, **kwargs).compile())):
             return self._jit
         # Any donated array of the same type could take the place of one that is kept.
         types, structure = set(map(shape_and_dtype, merged)), jax.tree.structure(args)
@@ -74,12 +74,12 @@ class CheckedJit:
 
         places = [i for i, is_donated in enumerate(donated) if is_donated]
         program = jax.jit(flat, donate_argnums=places, **self._options)
-        if merged_results(program.lower(*jax.tree.leaves(args), **kwargs).compile()):
+        if results_sharing_a_buffer(program.lower(*jax.tree.leaves(args), **kwargs).compile()):
             return jax.jit(self._f, **self._options)
         return lambda *args, **kwargs: program(*jax.tree.leaves(args), **kwargs)
 
 
-def merged_results(compiled: jax.stages.Compiled) -> list[jax.ShapeDtypeStruct]:
+def results_sharing_a_buffer(compiled: jax.stages.Compiled) -> list[jax.ShapeDtypeStruct]:
     """Returns the results that have one buffer, although they reuse different arguments."""
     text, results = compiled.as_text() or "", jax.tree.leaves(compiled.out_info)
     header, entry = text.partition("\n")[0], text.rpartition("\nENTRY ")[2]

@@ -381,7 +381,7 @@ class _NodeExecutables:
         lowered = jitted(donate_argnums=joint.donated).lower(*shapes)
         if not self._is_cpu:
             compiled = self._compile_once(lowered, self._options)
-            if donation.merged_results(compiled):
+            if donation.results_sharing_a_buffer(compiled):
                 return self._compile_once(jitted().lower(*shapes), self._options)
             return compiled
         names = {each.primitive.name for each in walk(self._halves.together.jaxpr.eqns)}

@@ -129,13 +129,13 @@ class AsyncReporter(Reporter):
             "steps_per_second_workers": rates,
             **self.progress.staleness(),
             "exchanges": self.progress.exchanges,
-            "averages_per_step": self.progress.averages / sum(self.progress.at_cut),
-            "gradient_share_workers": shared_data.shares(self.progress.at_cut),
+            "averages_per_step": self.progress.averages / sum(self.progress.gradients_at_last_copy),
+            "gradient_share_workers": shared_data.shares(self.progress.gradients_at_last_copy),
         }
 
     def _check_shares(self) -> None:
         if self._watches_shares:
-            shares = shared_data.shares(self.progress.at_cut)
+            shares = shared_data.shares(self.progress.gradients_at_last_copy)
             self._watches_shares = not shared_data.warn_if_unequal(shares)
 
     def _report_final(self, parts: Mapping[int, Cut], step: int) -> None:
@@ -213,7 +213,7 @@ class AsyncReporter(Reporter):
         for worker, part in parts.items():
             self._events[worker].extend(part.events)
             self.progress.averages += part.events.kinds.count(average)
-            self.progress.at_cut[worker] = part.gradients
+            self.progress.gradients_at_last_copy[worker] = part.gradients
 
     def _evaluate(self, parts: Mapping[int, Cut], step: int) -> None:
         """Evaluates `parts`, a copy of each worker's model, and runs the user's callbacks.
@@ -296,8 +296,8 @@ class GradientCounts:
 
     Attributes:
       gradients: The gradient count of each worker, as reported by the workers so far.
-      at_cut: The gradient count of each worker when the models were last copied for a checkpoint or
-        an evaluation.
+      gradients_at_last_copy: The gradient count of each worker when the models were last copied
+        for a checkpoint or an evaluation.
       averages: Twice the number of pairwise averages made before the models were last copied. Both
         workers of a pair count the same average.
       rotates: Whether the workers take turns on all parts of the data.
@@ -307,7 +307,7 @@ class GradientCounts:
         empty = {"gradients": [start] * workers, "staleness": [0, 0, 0], "averages": [0]}
         before: dict[str, Any] = window[0] if window else empty
         self.gradients = [int(count) for count in before["gradients"]]
-        self.at_cut = list(self.gradients)
+        self.gradients_at_last_copy = list(self.gradients)
         # The count, sum and maximum of the staleness values.
         self._staleness = [int(each) for each in before["staleness"]]
         self.averages = int(before["averages"][0])
@@ -318,7 +318,7 @@ class GradientCounts:
     @property
     def total(self) -> int:
         """The total number of gradients that the workers have applied."""
-        return sum(map(max, self.gradients, self.at_cut))
+        return sum(map(max, self.gradients, self.gradients_at_last_copy))
 
     @property
     def exchanges(self) -> int:
@@ -352,7 +352,7 @@ class GradientCounts:
         """
         return [
             {
-                "gradients": list(self.at_cut),
+                "gradients": list(self.gradients_at_last_copy),
                 "staleness": list(self._staleness),
                 "averages": [self.averages],
                 shared_data.ROTATES: [int(self.rotates)],

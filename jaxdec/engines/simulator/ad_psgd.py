@@ -217,9 +217,9 @@ class AdPsgd(Asynchronous):
         model = peer.replica.read(number)
         read = Read(worker, ticket, number, model, self.tickets.applied, peer.averages)
         end = self.clock.now + self.cluster.compute.next(worker)
-        self.clock.at(end, partial(self._computed, read))
+        self.clock.at(end, partial(self._on_gradient_done, read))
 
-    def _computed(self, read: Read) -> None:
+    def _on_gradient_done(self, read: Read) -> None:
         peer = self._peers[read.worker]
         if self._is_strict and peer.exchanging:
             peer.waiting = read
@@ -271,6 +271,6 @@ class AdPsgd(Asynchronous):
         for peer in (answering, asking):
             if peer.waiting is not None:
                 read, peer.waiting = peer.waiting, None
-                self._computed(read)
+                self._on_gradient_done(read)
         self._ask(asking)
         self._answer(answering)

@@ -141,7 +141,7 @@ class _SynchronousGossip:
     def __init__(self, cluster: Cluster, topology: Topology, steps: int, waits: bool):
         self.clock = cluster.clock
         self.ends: defaultdict[int, dict[int, float]] = defaultdict(dict)
-        self._cluster, self._steps, self._waits = cluster, steps, waits
+        self._cluster, self._steps, self._sends_after_gradient = cluster, steps, waits
         self._period = topology.period
         # For each phase and worker: how many models it receives, and which workers it sends to.
         self._sources = np.zeros((topology.period, cluster.workers), int)
@@ -157,21 +157,23 @@ class _SynchronousGossip:
     def begin(self, worker: int, step: int) -> None:
         if step < self._steps:
             end = self.clock.now + self._cluster.compute.next(worker)
-            self.clock.at(end, partial(self._computed, worker, step))
-            if not self._waits:
+            self.clock.at(end, partial(self._on_gradient_done, worker, step))
+            if not self._sends_after_gradient:
                 self._send(worker, step)
 
-    def _computed(self, worker: int, step: int) -> None:
-        if self._waits:
+    def _on_gradient_done(self, worker: int, step: int) -> None:
+        if self._sends_after_gradient:
             self._send(worker, step)
-        self._arrive(worker, step)
+        self._count_arrival(worker, step)
 
     def _send(self, worker: int, step: int) -> None:
         network, size = self._cluster.network, self._cluster.model_bytes
         for target in self._targets[step % self._period, worker]:
-            network.send(self.clock, worker, target, size, partial(self._arrive, target, step))
+            network.send(
+                self.clock, worker, target, size, partial(self._count_arrival, target, step)
+            )
 
-    def _arrive(self, worker: int, step: int) -> None:
+    def _count_arrival(self, worker: int, step: int) -> None:
         """Records that a worker received a neighbour's model or finished computing its gradient.
 
         Once the worker has its gradient and all models for `step`, it begins the next step.

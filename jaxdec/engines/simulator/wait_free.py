@@ -47,9 +47,11 @@ class WaitFree(Asynchronous):
     def begin(self, worker: int) -> None:
         if (ticket := next(self.tickets, None)) is not None:
             end = self.clock.now + self.cluster.compute.next(worker)
-            self.clock.at(end, partial(self._computed, worker, ticket, self.tickets.applied))
+            self.clock.at(
+                end, partial(self._on_gradient_done, worker, ticket, self.tickets.applied)
+            )
 
-    def _computed(self, worker: int, ticket: int, applied: int) -> None:
+    def _on_gradient_done(self, worker: int, ticket: int, applied: int) -> None:
         """Updates a worker, which began its gradient after `applied` updates of all workers."""
         counters = worker, self.next_number(worker), ticket // self.cluster.workers
         reads = [each[worker].tolist() for each in self._mailboxes]

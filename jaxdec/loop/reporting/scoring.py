@@ -14,12 +14,12 @@ from jaxdec.run.run_data import RunData
 from jaxdec.workdir import workdir
 
 
-def mark(run: Run, folder: storage.Path, *, has_other_task: bool) -> None:
+def mark(run: Run, folder: storage.Path, *, scoring_changed: bool) -> None:
     """Marks the log if the test data or loss have changed, or `fields` differ from config.json."""
     saved = workdir.read_config(folder, str(folder))
     if saved["recalibrate_batches"] == run.program.recalibrate_batches:  # It may be the default.
         saved["recalibrate_batches"] = run.config.recalibrate_batches
-    if has_other_task or any(
+    if scoring_changed or any(
         saved[field] != run.config[field] for field in fields(run.program, run.data)
     ):
         marked = mark_outdated(read_records(folder))

@@ -2,15 +2,22 @@
 
 import collections
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 from jax.extend import core
 
 from jaxdec.xla.jaxprs import jaxprs_of, variables
 
-# The inputs on which a value depends, each with whether it does so through a random draw.
-Origins = frozenset[tuple[Any, bool]]
+
+class Origin(NamedTuple):
+    """An input variable on which a value depends."""
+
+    variable: Any
+    through_random_draw: bool
+
+
+Origins = frozenset[Origin]
 
 
 def find(jaxpr: core.Jaxpr, key: Any, state: Mapping[str, tuple[Any, Any]]) -> frozenset[str]:
@@ -20,20 +27,21 @@ def find(jaxpr: core.Jaxpr, key: Any, state: Mapping[str, tuple[Any, Any]]) -> f
 
     Args:
       jaxpr: The training loss.
-      key: Its input for the PRNG key of the node and step.
-      state: Its input and its output for each array of the state, by name.
+      key: The jaxpr's input variable for the PRNG key of the node and step.
+      state: The jaxpr's input and output variable for each array of the state, by name.
     """
     state = {name: x for name, x in state.items() if jnp.issubdtype(x[0].aval.dtype, jnp.integer)}
     if not state:
         return frozenset()
     watched = {key, *(old for old, _ in state.values())}
-    origins = _origins(jaxpr, [frozenset([(x, False)] * (x in watched)) for x in jaxpr.invars], key)
-    drawn = {name: x for name, x in state.items() if any((x[0], True) in y for y in origins)}
-    advanced = [new for _, new in drawn.values()]
-    others = [y for x, y in zip(jaxpr.outvars, origins, strict=True) if x not in advanced]
-    return frozenset(
-        k for k, (old, _) in drawn.items() if all((old, False) not in y for y in others)
-    )
+    inputs = [frozenset([Origin(x, False)] if x in watched else []) for x in jaxpr.invars]
+    origins = _origins(jaxpr, inputs, key)
+    seeds_a_draw = {x.variable for each in origins for x in each if x.through_random_draw}
+    seeds = {name: (old, new) for name, (old, new) in state.items() if old in seeds_a_draw}
+    next_seeds = [new for _, new in seeds.values()]
+    others = [y for x, y in zip(jaxpr.outvars, origins, strict=True) if x not in next_seeds]
+    has_other_use = {x.variable for each in others for x in each if not x.through_random_draw}
+    return frozenset(name for name, (old, _) in seeds.items() if old not in has_other_use)
 
 
 def _origins(jaxpr: core.Jaxpr, inputs: Sequence[Origins], key: Any) -> list[Origins]:
@@ -50,7 +58,7 @@ def _origins(jaxpr: core.Jaxpr, inputs: Sequence[Origins], key: Any) -> list[Ori
         # The last operands are the arguments of the bodies, and any others select among them.
         common = of(*operands[: len(operands) - max((len(x.invars) for x in bodies), default=0)])
         if equation.primitive.name in ("random_bits", "random_gamma"):
-            common = frozenset((x, True) for x, _ in common if (key, False) not in common)
+            common = frozenset(Origin(x, True) for x, _ in common if (key, False) not in common)
         nested = [_origins(body, list(map(of, operands)), key) for body in bodies]
         for result, *found in zip(results, *nested, strict=True):
             known[result] = common.union(*found)
