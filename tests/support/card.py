@@ -1,6 +1,7 @@
 """A stand-in for GPUs: CPU devices that jaxdec takes for cards with limited memory."""
 
 import collections
+import inspect
 import sys
 
 import jax
@@ -33,14 +34,16 @@ class Card:
             self.peak = max(self.peak, size)
             return execute(program, *args)
 
-        def counted(client, module, devices, options, *args, **kwargs):
+        def counted(*args, **kwargs):
+            given = inspect.signature(obtain).bind(*args, **kwargs).arguments
+            module = given["computation"]
             name = module.operation.attributes["sym_name"].value
-            if len({device.process_index for device in devices.flat}) > 1:
+            if len({device.process_index for device in given["executable_devices"]}) > 1:
                 self.spanning.append(name)
             if "dot_general" in str(module):
                 self.compiled[name] += 1
-                self.options[name] = dict(options.env_option_overrides)
-            return obtain(client, module, devices, options, *args, **kwargs)
+                self.options[name] = dict(given["compile_options"].env_option_overrides)
+            return obtain(*args, **kwargs)
 
         def memory_stats(_):
             return self.memory and {"bytes_limit": self.memory, "bytes_in_use": 0}
