@@ -384,17 +384,7 @@ def test_stdlib_is_the_same_each_time(sources, tmp_path):
 def test_this_pythons_library_is_a_corpus():
     folder = pathlib.Path(sysconfig.get_path("stdlib"))
     files = stdlib.source_files(folder / "json")
-    assert (
-        sorted(files)
-        == list(files)
-        == [
-            "__init__.py",
-            "decoder.py",
-            "encoder.py",
-            "scanner.py",
-            "tool.py",
-        ]
-    )
+    assert list(files) == sorted(x.name for x in (folder / "json").glob("*.py"))
     assert b"class JSONDecoder" in files["decoder.py"].tobytes()
 
 
