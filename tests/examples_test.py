@@ -109,7 +109,7 @@ def toy_loss(params, inputs):
     [("adam", "decentralized_adamw", 3e-3), ("decentlam", "decentlam", 0.03)],
 )
 def test_the_transforms_take_the_steps_of_from_scratch(name, algorithm, rate):
-    n, steps = 8, 20
+    n, steps = 8, 12  # In later steps, rounding decides the sign of a ReLU's input.
     tx = jaxdec.algorithms.by_name(algorithm, jaxdec.Gossip(jaxdec.topology.ring(n)), rate)
 
     @jaxdec.nodes.simulate

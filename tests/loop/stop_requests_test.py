@@ -1,6 +1,7 @@
 """A request to stop wins over other failures, and child processes do not inherit its handler."""
 
 import errno
+import itertools
 import multiprocessing
 import signal
 import sys
@@ -77,10 +78,12 @@ def test_a_comparison_is_interrupted_although_one_of_its_runs_has_diverged(tmp_p
 
 
 def test_a_failure_of_tensorboards_file_costs_one_warning(tmp_path, monkeypatch, capsys):
-    def append(file, content, step):
-        if "tfevents" in str(file.name) and step > 4:
+    writes = itertools.count()
+
+    def append(file, content):
+        if "tfevents" in str(file.name) and next(writes) > 2:
             raise OSError(errno.EIO, "Input/output error")
-        real(file, content, step)
+        real(file, content)
 
     real = metrics._append
     monkeypatch.setattr(metrics, "_append", append)
