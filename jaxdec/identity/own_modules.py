@@ -111,10 +111,14 @@ class Code:
         self, fields: Mapping[str, Any], folder: storage.Path, sources: Mapping[str, str]
     ) -> dict[str, Any]:
         """Reads a workdir's digests. Those of unchanged `sources` and runs get today's form."""
-        same = dict.fromkeys(migration.of_run(fields, self.modules(fields)), self.of_config(fields))
-        for name, source in sources.items():
-            same |= dict.fromkeys(migration.of_module(name, source), _digest(name, source))
-        return {name: same.get(x, x) for name, x in workdir.read_or_empty(folder / FILE).items()}
+        recorded = workdir.read_or_empty(folder / FILE)
+        for name in sources.keys() & recorded.keys():
+            now = _digest(name, sources[name])
+            if recorded[name] != now and recorded[name] in migration.of_module(name, sources[name]):
+                recorded[name] = now
+        if USED in recorded and recorded[USED] in migration.of_run(fields, self.modules(fields)):
+            recorded[USED] = self.of_config(fields)
+        return recorded
 
 
 def _imported(source: str, locate: Callable[[str], str | None]) -> dict[str, tuple[str, str]]:
