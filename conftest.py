@@ -100,7 +100,7 @@ def pytest_collection_modifyitems(config, items):
     items[:] = filter(gpus.is_selected, items)
     if ON_GPUS:
         for item in items:
-            gpus.skip_if_too_few(item)
+            gpus.skip_if_unavailable(item)
 
 
 def pytest_ignore_collect(collection_path, config):
