@@ -97,7 +97,7 @@ def test_ctrl_c_saves_before_it_raises(tmp_path):
 ON_HOSTS = """
 import os, sys, time, jax, jaxdec, optax
 jaxdec.initialize()
-from tests.trainer.loop_control_test import *
+from tests.loop.loop_control_test import *
 
 def interfere(progress):
     if jax.process_index() == 1:
