@@ -2,9 +2,11 @@
 VENV ?= .venv
 BIN := $(VENV)/bin
 PYTHON ?= $(shell for p in python3.14 python3.13; do $$p -c '' 2>/dev/null && echo $$p && break; done)
-# A second environment has Colab's Python, the oldest JAX and PyTorch. uv finds or downloads its Python.
+# A second environment has Colab's Python and the oldest JAX. uv finds or downloads its Python.
 OLDEST := $(VENV)-oldest
 OLDEST_PYTHON ?= 3.13
+# A third has PyTorch, because JAX's CUDA plugin would load the libraries that come with it.
+TORCH := $(VENV)-torch
 # The core needs no library that lacks a build for the newest Python.
 CORE_PYTHON ?= 3.15
 # The number of slowest tests that each run of pytest prints.
@@ -34,7 +36,7 @@ test test-ci test-release test-all: export GLIBC_TUNABLES ?= glibc.malloc.tcache
 
 install: $(BIN)/.dev
 
-install-all: $(VENV)/cuda/.installed $(OLDEST)/cuda/.installed
+install-all: $(VENV)/cuda/.installed $(OLDEST)/cuda/.installed $(TORCH)/bin/.dev
 
 quickstart: $(BIN)/.core
 	$(BIN)/python -m jaxdec --config=configs/quickstart.py --workdir=$(QUICKSTART)
@@ -76,12 +78,13 @@ test-all: $(BIN)/.keras
 test-all: WITH_CUDA := $(VENV) $(OLDEST)
 test-all: export JAXDEC_SEED ?= $(shell date +%s)
 
-# PyTorch's environment and the CUDA compiler run in the background, and their output is printed last.
+# The other environments and the CUDA compiler run in the background, and their output is printed last.
 # Every step runs even if an earlier one has failed, so that one run shows all failures.
 test-ci test-all: install-all
 	@failed=0; log=$$(mktemp); \
 	{ \
-		$(OLDEST)/$(PYTEST) -m "(torch or ($(ON_OLDEST))) and not (quick or cuda) $(ALSO)" || failed=1; \
+		$(OLDEST)/$(PYTEST) -m "($(ON_OLDEST)) and not (quick or cuda or torch) $(ALSO)" || failed=1; \
+		$(TORCH)/$(PYTEST) -m "torch $(ALSO)" || failed=1; \
 		for venv in $(WITH_CUDA); do \
 			PYTHONPATH=$$(realpath $$venv/cuda) $$venv/$(PYTEST) -m "cuda $(ALSO)" tests/cuda || failed=1; \
 		done; \
@@ -98,11 +101,12 @@ test-ci test-all: install-all
 test-release: export CI := true
 test-release: export PATH := $(PATH):/usr/sbin:/sbin
 test-release: ON_OLDEST := (oldest or not (slow or hosts)) and not (quick or weekly or cuda or torch)
-test-release: $(BIN)/.keras $(VENV)/cuda/.installed $(OLDEST)/bin/.dev
+test-release: $(BIN)/.keras $(VENV)/cuda/.installed $(OLDEST)/bin/.dev $(TORCH)/bin/.dev
 	@failed=0; \
 	$(VENV)/$(PYTEST) $(PARALLEL) -m "release and not cuda" || failed=1; \
 	PYTHONPATH=$(abspath $(VENV)/cuda) $(VENV)/$(PYTEST) $(PARALLEL) -m "release and cuda" tests/cuda || failed=1; \
-	$(OLDEST)/$(PYTEST) $(PARALLEL) -m "(release and torch) or ($(ON_OLDEST))" || failed=1; \
+	$(OLDEST)/$(PYTEST) $(PARALLEL) -m "$(ON_OLDEST)" || failed=1; \
+	$(TORCH)/$(PYTEST) $(PARALLEL) -m "release and torch" || failed=1; \
 	$(SUBMAKE) test-maxtext || failed=1; \
 	.ci/with-emulator test-gpu-release || failed=1; \
 	exit $$failed
@@ -131,7 +135,7 @@ docs: $(BIN)/.core
 	@echo "the site: dist/site/index.html"
 
 clean:
-	rm -rf $(VENV) $(OLDEST) $(VENV)-core $(VENV)-maxtext runs
+	rm -rf $(VENV) $(OLDEST) $(TORCH) $(VENV)-core $(VENV)-maxtext runs
 
 # uv does not read pip's settings, such as a folder with a build of PyTorch for CPUs.
 install = $(BIN)/uv pip install --quiet --python $(1)/bin/python $(addprefix --find-links=,$(PIP_FIND_LINKS))
@@ -155,9 +159,13 @@ $(BIN)/.keras: $(BIN)/.dev
 $(OLDEST)/bin/python: | $(BIN)/uv
 	$(BIN)/uv venv --quiet --seed --python $(OLDEST_PYTHON) $(OLDEST)
 
-$(OLDEST)/bin/.dev: $(REQUIREMENTS) Makefile | $(OLDEST)/bin/python
+$(OLDEST)/bin/.dev: $(REQUIREMENTS) | $(OLDEST)/bin/python
 	$(call install,$(OLDEST)) --constraint=constraints/oldest.txt -e '.[dev]'
-	$(call install,$(OLDEST)) -e '.[huggingface]' $(INTEROP)
+	touch $@
+
+$(TORCH)/bin/.dev: $(REQUIREMENTS) Makefile | $(BIN)/uv
+	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(TORCH)
+	$(call install,$(TORCH)) $(TESTED) -e '.[dev]' $(INTEROP)
 	touch $@
 
 # XLA's CUDA compiler gets its own folder, because JAX would load it in every program of the tests.
