@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from scipy.sparse import linalg
 
 import jaxdec
 from jaxdec.engines.asynchronous.replica import NodeModel, Replica
@@ -317,6 +318,16 @@ def test_the_gap_of_many_workers_needs_no_dense_matrix(monkeypatch):
     )
     assert gap(mean_mixing_matrix(cube, n)) == pytest.approx(1 / len(cube), rel=1e-6)
     assert gap(mean_mixing_matrix({(0, 1): 1}, n)) == 0
+
+
+def test_the_gap_of_the_default_graph_needs_no_factorization(monkeypatch):
+    """Its factors would be almost dense. A circulant matrix has the eigenvalues of an FFT."""
+    n, hops = 8192, [1, *(1 + 2**k for k in range(1, 13))]
+    matrix = mean_mixing_matrix({(i, (i + hop) % n): 1 for i in range(n) for hop in hops}, n)
+    eigenvalues = np.sort(np.fft.fft(matrix[[0]].toarray()[0]).real)
+    eigsh = linalg.eigsh
+    monkeypatch.setattr(linalg, "eigsh", lambda *x, which, **y: eigsh(*x, which=which, **y))
+    assert gap(matrix) == pytest.approx(1 - eigenvalues[-2], rel=1e-6)
 
 
 @pytest.mark.weekly("allreduce")

@@ -111,11 +111,14 @@ def gap(matrix: "sparse.csr_array") -> float:
     if sparse.csgraph.connected_components(matrix)[0] > 1:
         return 0.0
     laplacian, start = sparse.csc_array(sparse.identity(n) - matrix), np.cos(np.arange(n) ** 2)
-    smallest = functools.partial(sparse.linalg.eigsh, laplacian, 2, v0=start, tol=1e-10)
+    # This moves the mean's eigenvalue from 0 to the top. Lanczos would be slow to find two.
+    top = 2 * laplacian.diagonal().max()
+    shifted = sparse.linalg.LinearOperator((n, n), lambda x: laplacian @ x + top * x.mean())
+    eigsh = functools.partial(sparse.linalg.eigsh, v0=start, tol=1e-7, return_eigenvectors=False)
     try:
-        return float(smallest(which="SA", maxiter=100)[0].max())
+        return float(eigsh(shifted, 1, which="SA", ncv=64, maxiter=30)[0])
     except sparse.linalg.ArpackNoConvergence:  # Graphs that mix this slowly are quick to factorize.
-        return float(smallest(sigma=-(n**-4.0))[0].max())
+        return float(eigsh(laplacian, 2, sigma=-(n**-4.0)).max())
 
 
 def odds(asks: Mapping[int, tuple[int, ...]]) -> dict[tuple[int, int], float]:
