@@ -15,7 +15,7 @@ import optax
 import pytest
 
 import jaxdec
-from jaxdec import models
+from jaxdec import limits, models
 from jaxdec.config.validate import validate
 from jaxdec.engines import node
 from jaxdec.engines.asynchronous import build, runner, shardings, trace, trainer
@@ -402,3 +402,10 @@ def test_divergence_is_named_and_ends_all(tmp_path):
 def test_bad_configs_are_refused(overrides, message):
     with pytest.raises(ConfigError, match=message):
         validate(asynchronous_config(**overrides))
+
+
+def test_too_many_threads_are_refused(monkeypatch, tmp_path):
+    monkeypatch.setattr(limits, "ON_A_HOST", limits.ON_A_HOST._replace(most=WORKERS - 1))
+    with pytest.raises(ConfigError, match=f"nodes={WORKERS} exceeds .* clock.enabled=True"):
+        train_and_evaluate(asynchronous_config(), tmp_path / "run")
+    assert not (tmp_path / "run").exists()

@@ -6,7 +6,7 @@ from typing import Any
 
 import jax
 
-from jaxdec import storage
+from jaxdec import limits, storage
 from jaxdec.engines import node
 from jaxdec.engines.asynchronous import build, processes, runner, shardings, thread_endpoint
 from jaxdec.engines.asynchronous.group import Group
@@ -29,6 +29,8 @@ def train_run(run: Run, folder: storage.Path | None) -> Store:
     """Trains a run with MPI processes or threads unless it has finished, and returns its store."""
     if world := getattr(run.processes, "world", None):
         return mpi.train(run, folder, processes.train, world)
+    remedy = "each asynchronous worker is a thread, so simulate them with clock.enabled=True"
+    limits.ON_A_HOST.check("nodes", run.settings.nodes, remedy)
     store = Store(run, folder)
     has_gpus = run.program.placement.platform == "gpu"
     if has_gpus and jax.local_device_count() >= 2 * run.settings.mesh.data:
