@@ -17,7 +17,7 @@ import numpy as np
 from jax import lax
 from jax.extend import core
 
-from jaxdec.xla import compiler, internals, max_pools, passes
+from jaxdec.xla import compiler, internals, max_pools, passes, scan_products
 from jaxdec.xla.jaxpr_edit import make_equation
 from jaxdec.xla.jaxprs import work_of
 
@@ -26,6 +26,7 @@ OPTIONS = compiler.KEEP_CPU_BARRIERS
 
 MIN_FLOPS = 4e6  # Smaller operations gain too little to pay for extra copies.
 NARROW = 16  # Convolutions with at most this many output channels use Eigen.
+LANES = 8  # With this many input and output channels, a wider convolution is no faster.
 WIDE = 128  # With more channels, adding up partial kernel gradients costs too much.
 CHUNK_BYTES = 2**18  # The size of an operand that stays in a core's L2 cache.
 MAX_CHUNKS, MAX_TAPS = 8, 25  # These limit the compile time.
@@ -53,6 +54,9 @@ def _rewrite(closed: core.ClosedJaxpr) -> core.ClosedJaxpr:
 
 
 def _rewrite_equation(equation: core.JaxprEqn) -> core.JaxprEqn:
+    if (split := scan_products.rule_for(equation)) is not None:
+        loop = jax.jit(functools.partial(split, **equation.params))
+        equation = make_equation(loop, equation.invars, equation.outvars)
     if equation.primitive.name in ("jit", "scan"):
         body = _rewrite(equation.params["jaxpr"])
         is_same = body is equation.params["jaxpr"]
@@ -99,7 +103,8 @@ def _choose_rule(equation: core.JaxprEqn) -> Rule | None:
     steps = {*params["window_strides"], *params["lhs_dilation"], *params["rhs_dilation"]}
     if params["dimension_numbers"][::2] == _CHANNELS_LAST and steps == {1}:
         kernel_width = arrays[1].shape[params["dimension_numbers"].rhs_spec[3]]
-        if NARROW // 4 <= arrays[-1].shape[-1] <= NARROW and kernel_width >= 3:
+        inputs, outputs = arrays[0].shape[-1], arrays[-1].shape[-1]
+        if NARROW // 4 <= outputs <= NARROW and min(inputs, outputs) < LANES and kernel_width >= 3:
             return _widened_convolution
     return None
 
