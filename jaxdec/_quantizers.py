@@ -25,19 +25,23 @@ def scales_of(blocks: Any, largest: int) -> tuple[Any, Any]:
     return scales, xp.where(scales > 0, scales, xp.ones_like(scales))
 
 
-def two_levels(blocks: Any, size: int) -> tuple[Any, Any]:
+def two_levels(blocks: Any, *sizes: int) -> tuple[Any, Any]:
     """Returns which entries of each row are large, and each row's small and large magnitude.
 
     Entries above their row's root mean square are large. The magnitudes are the means of the two
     kinds, times a gain with which the error is orthogonal to the row. Without it, an eighth of
-    every update would arrive a round late. All but the first `size` entries are padding of zeros.
+    every update would arrive a round late. The rows hold arrays with the given `sizes`, each padded
+    with zeros to whole rows.
     """
     xp = blocks.__array_namespace__()
     values = abs(blocks)
     largest = values.max(1, keepdims=True)
     values /= xp.where(largest > 0, largest, 1)
-    is_last = xp.arange(len(blocks))[:, np.newaxis] == len(blocks) - 1
-    used = xp.where(is_last, BLOCK - (blocks.size - size), BLOCK).astype(values.dtype)
+    rows, used, end = xp.arange(len(blocks))[:, np.newaxis], BLOCK, 0
+    for size in sizes:
+        end += -(-size // BLOCK)
+        used = xp.where(rows == end - 1, BLOCK - -size % BLOCK, used)
+    used = xp.astype(used, values.dtype)
     energy = _dots(values, values)
     is_large = values > xp.maximum(xp.sqrt(energy / used), _SMALL_SHARE)
     large = is_large.astype(values.dtype)

@@ -8,7 +8,7 @@ SDP4Bit (arXiv 2410.15526) and LoCo (arXiv 2407.04480) are related.
 
 import functools
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -149,8 +149,8 @@ def _in_units(agreed: jax.Array, x: jax.Array, error: jax.Array, n: int) -> jax.
 
 def _decode_rows(messages: jax.Array, like: jax.Array, n: int) -> jax.Array:
     """Decodes rows of an array `like`, of which each of `n` nodes averages one."""
-    shape, dtype = (-(-like.size // n),), wire.sum_dtype(like.dtype)
-    return jax.vmap(lambda message: _INT4.decode(message, shape, dtype))(messages)
+    row: Any = jax.ShapeDtypeStruct((-(-like.size // n),), like.dtype)
+    return jax.vmap(lambda message: _INT4.decode_all(message, [row])[0])(messages)
 
 
 def _encode(

@@ -71,7 +71,7 @@ class Gossip:
         gossip, "int8" and compressors then process each shard on the device that holds it.
       buckets: The number of flat arrays into which leaves are packed for sending, or 0 to send each
         leaf separately. Packing costs a copy and does not change the result. It is not used with
-        "int8", `specs` or `slices_means`.
+        "int8", `specs` or `slices_means`. In "int2" and "int4", simulated nodes pack small leaves.
       parts: The number of consecutive transfers into which the method `mixed` splits the tree. More
         parts need smaller receive buffers. Gossip in "int2" and "int4" sends as many messages.
       by_permutes: Whether hierarchical gossip builds its reduce-scatter and all-gather from

@@ -15,7 +15,7 @@ per node, which suits changing peers.
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -175,7 +175,7 @@ def exchange(
     def round_(phase: int, tree: PyTree, references: tuple[PyTree, ...]) -> PyTree:
         if phase not in rounds:
             return dataclasses.replace(gossip, wire_dtype=None)(tree, phase), references
-        stages = _Stages(rounds[phase], _form(gossip), gossip.axis_name)
+        stages = _Stages(rounds[phase], _form(gossip), gossip.axis_name, gossip.buckets > 0)
         delta, _, *moved = rows.on_shards(
             gossip,
             stages.combine,
@@ -206,7 +206,8 @@ def _form(gossip: Gossip) -> rows.RowFormat:
     return rows.RowFormat(gossip.few_bits)
 
 
-_Messages = tuple[Arrays, jax.Array]  # Each array's message for each link, and a device's transfer.
+_SMALL = 2**12  # Up to this many entries, an array takes less time than its kernels' overhead.
+_Messages = tuple[Arrays, jax.Array]  # Each group's message for each link, and a device's transfer.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -216,19 +217,28 @@ class _Stages:
     links: Sequence[ReferenceLink]
     form: rows.RowFormat
     axis_name: str
+    packs: bool
 
     def encode(
         self, spare: Sequence[Axes], _: None, arrays: Arrays, after: Arrays, *references: Arrays
     ) -> _Messages:
         del after
         choices = [_NodeIndex(link.slot, self.axis_name) for link in self.links]
-        sent = []
-        for x, *held in zip(arrays, *references, strict=True):
-            differences = [_wide(x, x) - _wide(choice.among(held), x) for choice in choices]
-            sent.append(jnp.stack([self.form.encode(each)[0] for each in differences]))
+        groups, by_array, sent = (
+            self._groups(arrays),
+            list(zip(arrays, *references, strict=True)),
+            [],
+        )
+        for group in groups:
+            members = [by_array[i] for i in group]
+            differences = [
+                [_wide(x, x) - _wide(choice.among(held), x) for x, *held in members]
+                for choice in choices
+            ]
+            sent.append(jnp.stack([self.form.encode_all(each) for each in differences]))
         # Without the barrier, XLA would encode again wherever a node decodes its own message.
         sent = lax.optimization_barrier(sent)
-        return sent, rows.pack_messages(sent, spare)
+        return sent, rows.pack_messages(sent, [spare[group[0]] for group in groups])
 
     def send(self, spare: Sequence[Axes], messages: _Messages, *lists: Arrays) -> _Messages:
         del spare, lists
@@ -254,21 +264,34 @@ class _Stages:
     ) -> tuple[Arrays, ...]:
         if not self.links:
             return _empty_round(arrays, after, *references)
-        sent, arrived = messages
+        (sent, arrived), groups = messages, self._groups(arrays)
+        spare = [spare[group[0]] for group in groups]
         received = rows.unpack_messages(overlap.used_after(after, arrived), sent, spare)
         if any(spare):  # A node's GPUs may have encoded differently, and each has sent a share.
             sent = rows.send_together(lambda own: own, sent, spare)
         choices = [_NodeIndex(link.slot, self.axis_name) for link in self.links]
-        senders, results = self._senders(), []
-        for i, (x, *before) in enumerate(zip(arrays, *references, strict=True)):
-            terms, held, dtype = [], before, wire.sum_dtype(x.dtype)
+        senders, before = self._senders(), list(zip(*references, strict=True))
+        held, deltas = list(map(list, before)), list(arrays)
+        for group, *pair in zip(groups, sent, received, strict=True):
+            terms: dict[int, Arrays] = {i: [] for i in group}
             for k, choice in enumerate(choices):
-                ours, theirs = (self.form.decode(q[i][k], x.shape, dtype) for q in (sent, received))
-                terms.append(jnp.asarray(senders[k].mine, dtype) * (theirs - ours))
-                moved = _wide(choice.among(before), x) + (ours + theirs) / 2
-                held = choice.replaced(held, rows.as_bfloat16(moved))
-            results.append((sum(terms[1:], terms[0]).astype(x.dtype), after[i], *held))
-        return tuple(map(list, zip(*results, strict=True)))
+                decoded = [self.form.decode_all(q[k], [arrays[i] for i in group]) for q in pair]
+                for i, ours, theirs in zip(group, *decoded, strict=True):
+                    terms[i].append(jnp.asarray(senders[k].mine, ours.dtype) * (theirs - ours))
+                    moved = _wide(choice.among(before[i]), arrays[i]) + (ours + theirs) / 2
+                    held[i] = choice.replaced(held[i], rows.as_bfloat16(moved))
+            for i, (first, *others) in terms.items():
+                deltas[i] = sum(others, first).astype(arrays[i].dtype)
+        return deltas, after, *map(list, zip(*held, strict=True))
+
+    def _groups(self, arrays: Arrays) -> list[list[int]]:
+        """Returns the indices of the arrays that are encoded together. On a mesh, each is alone."""
+        packs = self.packs and self.axis_name not in jax.sharding.get_abstract_mesh().manual_axes
+        groups: dict[Hashable, list[int]] = {}
+        for i, x in enumerate(arrays):
+            key = wire.sum_dtype(x.dtype).name if packs and x.size <= _SMALL else i
+            groups.setdefault(key, []).append(i)
+        return list(groups.values())
 
     def _senders(self) -> list[permute.PermuteLink]:
         return permute.links_of(tuple(link.exchange for link in self.links), self.axis_name)

@@ -5,8 +5,6 @@ send its shard of a whole model as one message.
 """
 
 import dataclasses
-import functools
-import math
 from collections.abc import Callable, Sequence
 from typing import ClassVar
 
@@ -14,7 +12,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.typing import DTypeLike
 
 from jaxdec._quantizers import BLOCK, LARGEST_INTEGERS, two_levels
 from jaxdec._typing import PyTree
@@ -48,17 +45,22 @@ class RowFormat:
 
     def encode(self, x: jax.Array, key: jax.Array | None = None) -> tuple[jax.Array, wire.Decode]:
         del key
-        flat = x.reshape(-1).astype(wire.sum_dtype(x.dtype))
-        blocks = jnp.pad(flat, (0, -x.size % BLOCK)).reshape(-1, BLOCK)
-        codes, scales = _in_two_bits(blocks, x.size) if self.bits == 2 else _in_four_bits(blocks)
+        return self.encode_all([x]), lambda message: self.decode_all(message, [x])[0]
+
+    def encode_all(self, arrays: Arrays) -> jax.Array:
+        """Returns the rows of the arrays' messages, which must have one `wire.sum_dtype`."""
+        flat = (x.reshape(-1).astype(wire.sum_dtype(x.dtype)) for x in arrays)
+        padded = [jnp.pad(x, (0, -x.size % BLOCK)) for x in flat]
+        blocks, sizes = lax.concatenate(padded, 0).reshape(-1, BLOCK), [x.size for x in arrays]
+        codes, scales = _in_two_bits(blocks, sizes) if self.bits == 2 else _in_four_bits(blocks)
         pieces = jnp.split(codes.astype(jnp.uint8), 8 // self.bits, axis=1)
         packed = sum(piece << self.bits * i for i, piece in enumerate(pieces))
         scale_bytes = lax.bitcast_convert_type(as_bfloat16(scales), jnp.uint8)
-        message = jnp.concatenate([packed, lax.collapse(scale_bytes, 1)], axis=1)
-        return message, functools.partial(self.decode, shape=x.shape, dtype=flat.dtype)
+        return jnp.concatenate([packed, lax.collapse(scale_bytes, 1)], axis=1)
 
-    def decode(self, message: jax.Array, shape: tuple[int, ...], dtype: DTypeLike) -> jax.Array:
-        """Returns the array of this shape that a message stands for."""
+    def decode_all(self, message: jax.Array, likes: Arrays) -> Arrays:
+        """Undoes `encode_all`, for arrays with the shapes and dtypes of `likes`."""
+        dtype = wire.sum_dtype(likes[0].dtype)
         packed, scale_bytes = jnp.split(message, [BLOCK * self.bits // 8], axis=1)
         pieces = [packed >> shift & 2**self.bits - 1 for shift in range(0, 8, self.bits)]
         codes = jnp.concatenate(pieces, axis=1)
@@ -67,11 +69,17 @@ class RowFormat:
         values_of = _from_two_bits if self.bits == 2 else _from_four_bits
         # The barrier keeps XLA from assembling a row's scales again for each of its entries.
         values = values_of(codes, lax.optimization_barrier(scales.astype(dtype)))
-        return values.reshape(-1)[: math.prod(shape)].reshape(shape)
+        flat, starts = (
+            values.reshape(-1),
+            np.cumsum([0, *(x.size + -x.size % BLOCK for x in likes)]),
+        )
+        return [
+            flat[at : at + x.size].reshape(x.shape) for at, x in zip(starts, likes, strict=False)
+        ]
 
 
-def _in_two_bits(blocks: jax.Array, size: int) -> tuple[jax.Array, jax.Array]:
-    is_large, magnitudes = two_levels(blocks, size)
+def _in_two_bits(blocks: jax.Array, sizes: list[int]) -> tuple[jax.Array, jax.Array]:
+    is_large, magnitudes = two_levels(blocks, *sizes)
     return 2 * (blocks < 0).astype(jnp.uint8) + is_large.astype(jnp.uint8), magnitudes
 
 

@@ -113,3 +113,28 @@ def test_diloco_takes_one_step_if_a_nodes_devices_differ():
     found = with_unequal_copies(step, "int2")
     assert (found == found[0]).all()
     assert np.std(found[0] + X[:2].mean(0)) < 0.45
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wire_dtype", ["int2", "int4"])
+def test_small_leaves_are_encoded_together_and_keep_their_results(wire_dtype):
+    rng = np.random.default_rng(0)
+    tree = [
+        rng.standard_normal((4, *shape), np.float32)
+        for shape in ([5], [70, 70], [256], [3, 99], [])
+    ]
+    tree[0] = tree[0].astype(jnp.bfloat16)
+
+    def exchanged(buckets):
+        gossip = jaxdec.Gossip(jaxdec.topology.chain(4), wire_dtype=wire_dtype, buckets=buckets)
+
+        def exchange(tree):
+            return references.exchange(gossip, tree, references.initial_references(gossip, tree), 0)
+
+        traced = jax.jit(jax.vmap(exchange, axis_name="node")).trace(tree)
+        return jax.tree.leaves(traced.lower().compile()(tree)), len(traced.jaxpr.eqns)
+
+    (packed, fewer), (plain, operations) = exchanged(1), exchanged(0)
+    for found, expected in zip(packed, plain, strict=True):
+        np.testing.assert_array_equal(found, expected)
+    assert fewer < 0.7 * operations
