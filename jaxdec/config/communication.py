@@ -18,7 +18,7 @@ from jaxdec.config.settings import Settings
 from jaxdec.gossip import Gossip
 from jaxdec.topology import Topology
 from jaxdec.topology.core import most_exchanges
-from jaxdec.xla import compiler, early_send, streams
+from jaxdec.xla import compiler, cpu_effort, early_send, streams
 
 
 def make_gossip(
@@ -58,6 +58,8 @@ def make_gossip(
         parts = compiler.MOST_PARTS if size >= compiler.SMALLEST else 1
     buckets = compiler.buckets(platform, exchanges) if is_mesh else 0
     if is_mesh and platform == "gpu" and _is_sent_at_once(settings, size):
+        buckets = 1
+    if not is_mesh and settings.has_references and _rewrites_for_cpu(settings, platform):
         buckets = 1
     with as_config_error():
         return Gossip(
@@ -179,15 +181,15 @@ def single_device_options(settings: Settings, platform: str) -> compiler.Options
     mesh, and would keep the config from being simulated.
     """
     ours = compiler.options(platform)
-    if (
-        platform == "cpu"
-        and settings.has_references
-        and "cpu_rewrites" not in settings.disable_passes
-    ):
-        ours = ours | compiler.LEAF_BY_LEAF
+    if _rewrites_for_cpu(settings, platform):
+        ours |= cpu_effort.options() | (compiler.LEAF_BY_LEAF if settings.has_references else {})
     theirs = compiler.parse(settings.compiler_options)
     chosen = {name: theirs.get(name, value) for name, value in ours.items()}
     return _deterministic(settings, platform) | chosen
+
+
+def _rewrites_for_cpu(settings: Settings, platform: str) -> bool:
+    return platform == "cpu" and "cpu_rewrites" not in settings.disable_passes
 
 
 def worker_options(settings: Settings, platform: str) -> compiler.Options | None:

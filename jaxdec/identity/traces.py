@@ -23,7 +23,7 @@ from jaxdec.run.optimizer import phases
 from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.program import Program
 from jaxdec.run.tasks.assignments import StateWithAssignments, no_changes
-from jaxdec.run.tasks.objective import WEIGHT
+from jaxdec.run.tasks.objective import WEIGHT, Objective
 from jaxdec.workdir.state import NODE
 
 LOSS = "loss or model"
@@ -39,7 +39,7 @@ def describe_training(program: Program, shapes: Shapes | None, memo: Memo) -> li
     The batch gets the given `shapes` if the loss accepts them, and each description has those that
     were used as its "inputs". `memo` keeps the results for runs with the same model and loss.
     """
-    objective = program.objective
+    objective = _untraced(program)
     takes_value = not {"value", *keywords.FUNCTIONS}.isdisjoint(program.algorithm.extra_args)
 
     def results(params: PyTree, state: PyTree, *others: Any) -> Any:
@@ -73,9 +73,14 @@ def describe_evaluation(
         batch = abstract_batch(test.take(np.zeros(1, int)), rows)
 
     def metrics(*arguments: Any) -> Any:
-        return [program.objective(*arguments, train=False)[1]]
+        return [_untraced(program)(*arguments, train=False)[1]]
 
     return _describe_loss(metrics, program, batch, shapes, memo.setdefault("evaluation", {}))[0]
+
+
+def _untraced(program: Program) -> Objective:
+    """Returns the objective as it is on a mesh, where its gradient passes through no `jit`."""
+    return dataclasses.replace(program.objective, traces=None)
 
 
 def _describe_loss(

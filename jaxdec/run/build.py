@@ -1,5 +1,6 @@
 """Builds a run from a config: its model, data, optimizer and training step."""
 
+import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Hashable, Mapping, Sequence
@@ -42,6 +43,7 @@ from jaxdec.run.tasks.objective import WEIGHT, Objective
 from jaxdec.run.tasks.tracing import make_objective
 from jaxdec.run.tasks.used_columns import columns_read
 from jaxdec.topology import isolated
+from jaxdec.xla import cpu_effort
 
 
 def build(
@@ -108,26 +110,28 @@ def build(
     defers = _is_sharded(settings) or (is_new and settings.traits.uses_hub)
 
     own_fields = reads.OfTask()
-    if task is None and builtin is None:
-        task = memo.task(_for_devices(config, devices), own_fields.watch)
-    task, dataset, parts = _task_and_data(
-        _for_devices(config, devices),
-        task,
-        builtin,
-        abstract=abstract,
-        lazy=lazy or defers,
-        own=user_data,
-        labels=settings.topology.labels,
-        trains=trains,
-    )
-    if trains and isinstance(task.train, Shards):
-        _check_node_order(task.train, settings)
-    given_model = task.model
-    placement = _place(settings, devices)
-    first_node = nodes_of(placement, processes)[:1]
-    task, objective = _objective(
-        settings, task, dataset, parts, first_node, memo, lazy=defers or not trains
-    )
+    is_plain = "cpu_rewrites" in settings.disable_passes
+    with contextlib.nullcontext() if is_plain else cpu_effort.for_eager_calls():
+        if task is None and builtin is None:
+            task = memo.task(_for_devices(config, devices), own_fields.watch)
+        task, dataset, parts = _task_and_data(
+            _for_devices(config, devices),
+            task,
+            builtin,
+            abstract=abstract,
+            lazy=lazy or defers,
+            own=user_data,
+            labels=settings.topology.labels,
+            trains=trains,
+        )
+        if trains and isinstance(task.train, Shards):
+            _check_node_order(task.train, settings)
+        given_model = task.model
+        placement = _place(settings, devices)
+        first_node = nodes_of(placement, processes)[:1]
+        task, objective = _objective(
+            settings, task, dataset, parts, first_node, memo, lazy=defers or not trains
+        )
     if user_data is None:  # Otherwise, what opens the data has not run again.
         own_fields.check()
 
@@ -136,6 +140,7 @@ def build(
     if isinstance(dataset, sources.UserData):
         model = _inspect_own_model(model, dataset, trains=trains)
     model = _match_settings(model)
+    model = _with_shared_trace(model, memo)
     if template_run is not None and not _differs_only_in_seed(template_run, model.settings):
         template_run = None
     algorithm, gossip = _make_optimizer(model, optimizer, outer, shapes, template_run)
@@ -210,6 +215,15 @@ def _match_settings(model: _PlacedModel) -> _PlacedModel:
     return model._replace(settings=settings, objective=objective)
 
 
+def _with_shared_trace(model: _PlacedModel, memo: Memo) -> _PlacedModel:
+    """Lets all simulated runs of a model and loss use one trace. On a mesh, passes rewrite it."""
+    if model.placement.mesh is not None or "shared_executables" in model.settings.disable_passes:
+        return model
+    objective = model.objective
+    traces = _shared_evaluations(objective, memo).setdefault("traces", {})
+    return model._replace(objective=dataclasses.replace(objective, traces=traces))
+
+
 def _make_optimizer(
     model: _PlacedModel,
     optimizer: Factory | None,
@@ -259,7 +273,9 @@ def _make_program(
 
 def _shared_evaluations(objective: Objective, memo: Memo) -> dict[Any, Any]:
     """Returns the cache of evaluations that all runs with this model and loss share."""
-    code = tuple(x for name, x in vars(objective).items() if name not in ("pure", "metrics"))
+    code = tuple(
+        x for name, x in vars(objective).items() if name not in ("pure", "metrics", "traces")
+    )
     return memo.setdefault(code, {}, (objective.pure.params, objective.pure.frozen))
 
 

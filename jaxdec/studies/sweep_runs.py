@@ -198,6 +198,9 @@ def _family(
         if not is_only_run and _is_better_simulated(example.program):
             lift = "simulate"
             example = Experiment(first.config, lift=lift).build(folder=workdir, memo=memo)
+        if len({request.config.seed for request in requests}) == 1:
+            # Other rates get the example's objective too, so `code_of` has nothing to compare.
+            example.shared.setdefault("code", object())
         has_task = first.config.task.file is not None
         return trials.TrialFamily(
             list(map(make_trial, requests)),

@@ -23,6 +23,7 @@ from jax.extend import core
 
 from jaxdec.xla import (
     compiler,
+    cpu_effort,
     cpu_rewrites,
     donation,
     footprint,
@@ -241,8 +242,10 @@ class _NodeExecutables:
         first = 1 + len(self._constants)
         self._donated = [i for i, is_donated in enumerate(donated, first) if is_donated]
         self._is_cpu = jax.default_backend() == "cpu"
-        self._options = None if self._is_cpu else accelerator_options
         self._rewrites = rewrites and self._is_cpu
+        self._options = cpu_effort.options() if self._rewrites else {}
+        if not self._is_cpu:
+            self._options = accelerator_options or {}
         self._at_once = min(nodes, cores() if self._is_cpu else 1)
 
     @functools.cached_property
@@ -314,7 +317,7 @@ class _NodeExecutables:
     def _allocate(self) -> jax.stages.Compiled:
         """An executable that allocates [nodes, ...] arrays for the results of all nodes."""
         empty = jax.jit(lambda: [jnp.zeros(x.shape, x.dtype) for x in self.values])
-        return self._compile_once(empty.lower())
+        return self._compile_once(empty.lower(), self._options)
 
     @functools.cached_property
     def _local_executable(self) -> jax.stages.Compiled:
@@ -324,7 +327,7 @@ class _NodeExecutables:
         """
         closed, options = self._halves.alone, self._options
         if self._rewrites:
-            closed, options = cpu_rewrites.rewrite(closed), cpu_rewrites.OPTIONS
+            closed, options = cpu_rewrites.rewrite(closed), options | cpu_rewrites.OPTIONS
         function = core.jaxpr_as_fun(closed)
         axes = [*itertools.compress(self._axes, self._halves.takes)]
 
@@ -347,10 +350,10 @@ class _NodeExecutables:
 
         found = self._halves.alone.out_avals
         stacker = jax.jit(stack, donate_argnums=0)
-        return self._compile_once(stacker.lower(self.values, NUMBER, found))
+        return self._compile_once(stacker.lower(self.values, NUMBER, found), self._options)
 
     def _compile_once(
-        self, lowered: jax.stages.Lowered, options: compiler.Options | None = None
+        self, lowered: jax.stages.Lowered, options: compiler.Options
     ) -> jax.stages.Compiled:
         """Compiles `lowered`, or reuses the executable if identical code was compiled before."""
         key = internals.program_key(lowered)
@@ -387,7 +390,7 @@ class _NodeExecutables:
         names = {each.primitive.name for each in walk(self._halves.together.jaxpr.eqns)}
         has_control_flow = not names.isdisjoint({"cond", "scan", "while"})
         options = {} if has_control_flow else _WITHOUT_LOOPS
-        return self._compile_once(lowered, compiler.LEAF_BY_LEAF | options)
+        return self._compile_once(lowered, self._options | compiler.LEAF_BY_LEAF | options)
 
 
 def cores() -> int:

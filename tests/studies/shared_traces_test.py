@@ -2,8 +2,11 @@
 
 import pathlib
 
+import jax
+import numpy as np
 import pytest
 
+import jaxdec
 from jaxdec.run import build, memo
 from jaxdec.studies import rows
 from tests.support import runs
@@ -51,6 +54,26 @@ def test_a_model_is_traced_once_for_each_value_that_its_task_reads(
     found = rows.read(pathlib.Path("w")).values()
     assert [row["eval/w"] for row in found] == [row["overrides"]["target"] for row in found]
     assert (len(found), len(calls)) == (3, traces)
+
+
+def test_further_methods_and_graphs_do_not_trace_the_loss_again():
+    def traces(*variants, **options):
+        calls = []
+
+        def loss(w, x, train):
+            calls.append(train)
+            return ((w - x) ** 2).mean()
+
+        x, names = np.arange(8, dtype="f"), ("optimizer", "topology")
+        options |= dict(train=x, test=x, nodes=4, batch_size=8, steps=2, seeds=1, lift="simulate")
+        variants = {str(each): dict(zip(names, each, strict=True)) for each in variants}
+        with jax.default_device(jax.devices()[0]):
+            jaxdec.compare(np.zeros((), "f"), loss, variants=variants, verbose=False, **options)
+        return len(calls)
+
+    first, *others = ("dsgd", "ring"), ("dmsgd", "one_peer_exponential"), ("decentlam", "complete")
+    assert traces(first, *others) == traces(first)
+    assert traces(first, *others, disable_passes="shared_executables") > 2 * traces(first)
 
 
 def test_the_memo_drops_what_was_used_least_recently(monkeypatch):

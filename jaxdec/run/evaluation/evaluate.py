@@ -98,7 +98,7 @@ class Evaluation:
 
         replicated = placement.replicated
         lift = functools.partial(placement.lift, donate_argnums=(), out_shardings=replicated)
-        score = isolated_scores if objective.spans_nodes else scores
+        self._model_scores = score = isolated_scores if objective.spans_nodes else scores
         self._node_scores = lift(score, in_axes=(0, 0, None, None, None))
         self._mean_scores = lift(score, in_axes=(None, None, None, 0, 0))
 
@@ -108,7 +108,9 @@ class Evaluation:
         self._own_scores = functools.cache(
             lambda: lift(own_and_mean_scores, in_axes=(0, None, None, 0, None))
         )
-        self._scores = jax.jit(scores)
+        options = placement.compiler_options if placement.mesh is None else None
+        jit = functools.partial(jax.jit, compiler_options=options)
+        self._scores = jit(scores)
         self._recalibrate = lift(recalibrated, in_axes=(None, 0, None, 0))
 
         def for_each_node(statistics: PyTree) -> PyTree:
@@ -127,8 +129,8 @@ class Evaluation:
             counted = jax.vmap(optax.tree.where, (0, 0, None))(scored, params, center)
             return consensus_distance(counted, center) / np.sqrt(scored.mean())
 
-        self._mean = jax.jit(mean, out_shardings=placement.shared((specs, REPLICATED)))
-        self._distance = jax.jit(distance, out_shardings=replicated)
+        self._mean = jit(mean, out_shardings=placement.shared((specs, REPLICATED)))
+        self._distance = jit(distance, out_shardings=replicated)
 
     @functools.cached_property
     def _frozen(self) -> PyTree:

@@ -17,7 +17,8 @@ from jaxdec.run.evaluation import evaluate
 from jaxdec.run.evaluation.eval_batches import row_count
 from jaxdec.run.evaluation.own_tests import OwnTests
 from jaxdec.run.tasks.objective import Objective
-from jaxdec.xla.per_node import SimulatedFunction
+from jaxdec.xla import per_node
+from jaxdec.xla.jaxprs import bytes_written, has_convolution
 from jaxdec.xla.small_programs import SmallProgram
 
 Scores = dict[str, np.ndarray]
@@ -32,7 +33,6 @@ class SmallEvaluation(evaluate.Evaluation):
 
     def __init__(self, objective: Objective, *args: Any, **kwargs: Any):
         super().__init__(objective, *args, **kwargs)
-        node_scores = self._node_scores
 
         def evaluate_batch(
             params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree, others: Any
@@ -40,13 +40,15 @@ class SmallEvaluation(evaluate.Evaluation):
             number, step, weights = others
             mean = evaluate.mean_of_nodes(params, statistics, weights, self._weights_state)
             models = jax.tree.map(_appended, (params, statistics), mean)
-            scores = node_scores(*models, objective.at_step(frozen, step), batch, number)
+            shared = objective.at_step(frozen, step), batch, number
+            mapping = self._mapping(batch) or _vmap  # The first batch may have been smaller.
+            scores = mapping(lambda model: self._model_scores(model[0], model[1], *shared), models)
             flat = jax.vmap(lambda own: ravel_pytree(own)[0])(params)  # One array compiles faster.
             return scores, evaluate.consensus_distance(flat[self._scored])
 
         placement = self._placement
         self._program = SmallProgram(evaluate_batch, placement.platform, placement.compiler_options)
-        self._can_merge: bool | None = None  # The models will decide.
+        self._can_merge: bool | None = None  # The first batch will decide.
 
     def __call__(
         self, params: PyTree, statistics: PyTree, step: int = 0, weights: jax.Array | None = None
@@ -57,14 +59,14 @@ class SmallEvaluation(evaluate.Evaluation):
         if any(getattr(each, "is_on_demand", False) for each in self.test_sets.values()):
             return
         with contextlib.suppress(Exception):  # The evaluation raises it, once the steps are saved.
-            if self._merges(params, statistics):
+            if self._merges():
                 others = np.uint32(0), np.int32(0), weights
                 self._program.prepare(params, statistics, self._frozen, self._first_batch(), others)
 
     def start(
         self, params: PyTree, statistics: PyTree, step: int, weights: jax.Array | None
     ) -> Callable[[], Scores]:
-        if not self._merges(params, statistics):
+        if not self._merges():
             return functools.partial(super().__call__, params, statistics, step, weights)
         models = params, statistics, self._frozen
         rows = collections.defaultdict(list)  # The size of each batch, by test set.
@@ -91,22 +93,38 @@ class SmallEvaluation(evaluate.Evaluation):
 
         return finish
 
-    def _merges(self, params: PyTree, statistics: PyTree) -> bool:
+    def _merges(self) -> bool:
         """Returns whether there are test batches, and one program can evaluate each."""
         if self._recalibration or any(isinstance(x, OwnTests) for x in self.test_sets.values()):
             return False
         if self._can_merge is None:
             batch = self._first_batch()
-            self._can_merge = batch is not None and self._is_vmapped(params, statistics, batch)
+            self._can_merge = batch is not None and self._mapping(batch) is not None
         return self._can_merge
+
+    def _mapping(self, batch: PyTree) -> Callable[..., PyTree] | None:
+        """Returns `vmap` to score all models at once, or `lax.map` if they would miss the cache.
+
+        It returns None for large convolutions on a CPU, which are slow both ways.
+        """
+        placement, model = self._placement, self._model
+        if placement.vmapped or "node_by_node" in placement.disable_passes:
+            return _vmap
+        if placement.platform != "cpu":
+            return _vmap if placement.vmapped is None else jax.lax.map
+        others = self._at_step(model.frozen, np.int32(0)), batch, np.uint32(0)
+        equations = jax.make_jaxpr(self._model_scores)(model.params, model.statistics, *others).eqns
+        convolves = has_convolution(equations)
+        if placement.vmapped is None and bytes_written(equations) < per_node.LEAST[convolves]:
+            return _vmap
+        return None if convolves else jax.lax.map
 
     def _first_batch(self) -> PyTree:
         return next(itertools.chain(*self.test_sets.values()), None)
 
-    def _is_vmapped(self, params: PyTree, statistics: PyTree, batch: PyTree) -> bool:
-        assert isinstance(self._node_scores, SimulatedFunction)
-        frozen = self._at_step(self._frozen, np.int32(0))
-        return self._node_scores.is_one_program(params, statistics, frozen, batch, np.uint32(0))
+
+def _vmap(f: Callable[[PyTree], PyTree], stacked: PyTree) -> PyTree:
+    return jax.vmap(f)(stacked)
 
 
 def _appended(stacked: jax.Array, x: jax.Array) -> jax.Array:

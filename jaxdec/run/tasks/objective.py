@@ -67,6 +67,7 @@ class Objective:
       scales_loss: Whether training uses a dynamic loss scale. See `loss_scale`.
       repeats_overflows: Whether a microbatch whose scaled gradient overflows is repeated.
       in_lockstep: Whether all nodes compute the same number of gradients, unlike in a line search.
+      traces: If given, it keeps the jitted form of each `loss`, so that JAX traces it only once.
     """
 
     pure: Pure
@@ -85,6 +86,7 @@ class Objective:
     scales_loss: bool = False
     repeats_overflows: bool = False
     in_lockstep: bool = True
+    traces: dict[Any, Callable[..., Any]] | None = None
 
     @property
     def initial_statistics(self) -> PyTree:
@@ -139,6 +141,12 @@ class Objective:
         `statistics` is the model's mutable state, such as BatchNorm's running averages. Wrap it in
         `StateWithAssignments` to also get the changes that the loss makes to parameters.
         """
+        if self.traces is not None:
+            plain = functools.partial(Objective.__call__, dataclasses.replace(self, traces=None))
+            jitted = self.traces.setdefault(
+                self.loss, jax.jit(plain, static_argnames="train", inline=True)
+            )
+            return jitted(params, statistics, frozen, batch, key, train=train)
         frozen, *step = frozen if isinstance(frozen, _AtStep) else (frozen,)
         statistics, changes = (
             statistics if isinstance(statistics, StateWithAssignments) else (statistics, {})
