@@ -238,7 +238,9 @@ class _Stages:
             sent.append(jnp.stack([self.form.encode_all(each) for each in differences]))
         # Without the barrier, XLA would encode again wherever a node decodes its own message.
         sent = lax.optimization_barrier(sent)
-        return sent, rows.pack_messages(sent, [spare[group[0]] for group in groups])
+        packed = rows.pack_messages(sent, [spare[group[0]] for group in groups])
+        # A CPU would otherwise search a few messages for each byte that a node receives.
+        return sent, lax.optimization_barrier(packed) if self._merges else packed
 
     def send(self, spare: Sequence[Axes], messages: _Messages, *lists: Arrays) -> _Messages:
         del spare, lists
@@ -284,12 +286,16 @@ class _Stages:
                 deltas[i] = sum(others, first).astype(arrays[i].dtype)
         return deltas, after, *map(list, zip(*held, strict=True))
 
+    @property
+    def _merges(self) -> bool:
+        """Whether small arrays are encoded together, which would slow down a mesh of GPUs."""
+        return self.packs and self.axis_name not in jax.sharding.get_abstract_mesh().manual_axes
+
     def _groups(self, arrays: Arrays) -> list[list[int]]:
-        """Returns the indices of the arrays that are encoded together. On a mesh, each is alone."""
-        packs = self.packs and self.axis_name not in jax.sharding.get_abstract_mesh().manual_axes
+        """Returns the indices of the arrays that are encoded together."""
         groups: dict[Hashable, list[int]] = {}
         for i, x in enumerate(arrays):
-            key = wire.sum_dtype(x.dtype).name if packs and x.size <= _SMALL else i
+            key = wire.sum_dtype(x.dtype).name if self._merges and x.size <= _SMALL else i
             groups.setdefault(key, []).append(i)
         return list(groups.values())
 
