@@ -170,8 +170,10 @@ def _largest(x: Any) -> Any:
     if isinstance(x, jax.Array) and any(each.platform != "cpu" for each in x.devices()):
         return _largest_on_device(x)
     x = np.asarray(x)  # NumPy reads it in place, and nothing has to be compiled.
+    x = abs(x) if np.iscomplexobj(x) else x
+    wide = np.float32 if x.itemsize < 4 else x.dtype  # NumPy compares narrower floats slowly.
     with np.errstate(invalid="ignore"):
-        return abs(x).max() if np.iscomplexobj(x) else np.maximum(x.max(), -x.min())
+        return np.maximum(np.maximum.reduce(x, None, wide), -np.minimum.reduce(x, None, wide))
 
 
 @jax.jit
