@@ -224,11 +224,8 @@ class _Stages:
     ) -> _Messages:
         del after
         choices = [_NodeIndex(link.slot, self.axis_name) for link in self.links]
-        groups, by_array, sent = (
-            self._groups(arrays),
-            list(zip(arrays, *references, strict=True)),
-            [],
-        )
+        by_array = list(zip(arrays, *references, strict=True))
+        groups, sent = self._groups(arrays), []
         for group in groups:
             members = [by_array[i] for i in group]
             differences = [

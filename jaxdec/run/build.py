@@ -216,10 +216,11 @@ def _match_settings(model: _PlacedModel) -> _PlacedModel:
 
 
 def _with_shared_trace(model: _PlacedModel, memo: Memo) -> _PlacedModel:
-    """Lets all simulated runs of a model and loss use one trace. On a mesh, passes rewrite it."""
-    if model.placement.mesh is not None or "shared_executables" in model.settings.disable_passes:
+    """Lets all runs of a model and loss use one trace, unless a mesh may change what is traced."""
+    settings, objective = model.settings, model.objective
+    has_mesh = model.placement.mesh is not None or settings.mesh.devices_per_node > 1
+    if has_mesh or "shared_executables" in settings.disable_passes:
         return model
-    objective = model.objective
     traces = _shared_evaluations(objective, memo).setdefault("traces", {})
     return model._replace(objective=dataclasses.replace(objective, traces=traces))
 
@@ -273,9 +274,8 @@ def _make_program(
 
 def _shared_evaluations(objective: Objective, memo: Memo) -> dict[Any, Any]:
     """Returns the cache of evaluations that all runs with this model and loss share."""
-    code = tuple(
-        x for name, x in vars(objective).items() if name not in ("pure", "metrics", "traces")
-    )
+    others = "pure", "metrics", "traces"
+    code = tuple(x for name, x in vars(objective).items() if name not in others)
     return memo.setdefault(code, {}, (objective.pure.params, objective.pure.frozen))
 
 

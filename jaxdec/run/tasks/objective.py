@@ -142,11 +142,12 @@ class Objective:
         `StateWithAssignments` to also get the changes that the loss makes to parameters.
         """
         if self.traces is not None:
-            plain = functools.partial(Objective.__call__, dataclasses.replace(self, traces=None))
-            jitted = self.traces.setdefault(
-                self.loss, jax.jit(plain, static_argnames="train", inline=True)
-            )
-            return jitted(params, statistics, frozen, batch, key, train=train)
+            if self.loss not in self.traces:
+                pure = self.pure._replace(params=None, frozen=None)  # It may outlive these arrays.
+                plain = dataclasses.replace(self, pure=pure, traces=None)
+                call = functools.partial(Objective.__call__, plain)
+                self.traces[self.loss] = jax.jit(call, static_argnames="train", inline=True)
+            return self.traces[self.loss](params, statistics, frozen, batch, key, train=train)
         frozen, *step = frozen if isinstance(frozen, _AtStep) else (frozen,)
         statistics, changes = (
             statistics if isinstance(statistics, StateWithAssignments) else (statistics, {})
