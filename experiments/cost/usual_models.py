@@ -1,6 +1,6 @@
 """Times the usual models of decentralized learning in `fit` and in a sweep, beside PyTorch.
 
-Run: python -m experiments.cost.usual_models PYTHON_WITH_TORCH   (about 25 minutes)
+Run: python -m experiments.cost.usual_models PYTHON_WITH_TORCH   (about 20 minutes)
 """
 
 import os
