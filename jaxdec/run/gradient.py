@@ -173,13 +173,15 @@ def make_value_fn(
 
 
 def _reporting_value(objective: Objective) -> Objective:
-    like = objective.metrics[REPORTED]
+    like, plain = objective.metrics[REPORTED], objective.loss
 
     def loss(*args: Any) -> tuple[jax.Array, Metrics]:
-        value, metrics = objective.loss(*args)
+        value, metrics = plain(*args)
         return value, metrics | {VALUE: value.astype(like.dtype)}
 
-    return dataclasses.replace(objective, loss=loss, metrics={**objective.metrics, VALUE: like})
+    # A new function would be traced again for each optimizer.
+    shared = loss if objective.traces is None else objective.traces.setdefault((VALUE, plain), loss)
+    return dataclasses.replace(objective, loss=shared, metrics={**objective.metrics, VALUE: like})
 
 
 def _fold(

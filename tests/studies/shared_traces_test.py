@@ -4,6 +4,7 @@ import pathlib
 
 import jax
 import numpy as np
+import optax
 import pytest
 
 import jaxdec
@@ -74,6 +75,8 @@ def test_further_methods_and_graphs_do_not_trace_the_loss_again():
     first, *others = ("dsgd", "ring"), ("dmsgd", "one_peer_exponential"), ("decentlam", "complete")
     assert traces(first, *others) == traces(first)
     assert traces(first, *others, disable_passes="shared_executables") > 2 * traces(first)
+    takes_value = optax.polyak_sgd(0.1)
+    assert traces((takes_value, "ring"), (takes_value, "complete")) == traces((takes_value, "ring"))
 
 
 def test_the_memo_drops_what_was_used_least_recently(monkeypatch):
