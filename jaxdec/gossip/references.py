@@ -236,7 +236,7 @@ class _Stages:
         # Without the barrier, XLA would encode again wherever a node decodes its own message.
         sent = lax.optimization_barrier(sent)
         packed = rows.pack_messages(sent, [spare[group[0]] for group in groups])
-        # A CPU would otherwise search a few messages for each byte that a node receives.
+        # Without the barrier, XLA fuses the concatenation into the gather, which is slow on CPUs.
         return sent, lax.optimization_barrier(packed) if self._merges else packed
 
     def send(self, spare: Sequence[Axes], messages: _Messages, *lists: Arrays) -> _Messages:

@@ -69,10 +69,8 @@ class RowFormat:
         values_of = _from_two_bits if self.bits == 2 else _from_four_bits
         # The barrier keeps XLA from assembling a row's scales again for each of its entries.
         values = values_of(codes, lax.optimization_barrier(scales.astype(dtype)))
-        flat, starts = (
-            values.reshape(-1),
-            np.cumsum([0, *(x.size + -x.size % BLOCK for x in likes)]),
-        )
+        flat = values.reshape(-1)
+        starts = np.cumsum([0, *(x.size + -x.size % BLOCK for x in likes)])
         return [
             flat[at : at + x.size].reshape(x.shape) for at, x in zip(starts, likes, strict=False)
         ]

@@ -401,10 +401,8 @@ def message_bytes(form: Format, like: jax.ShapeDtypeStruct) -> int:
     if math.prod(like.shape) == 0:
         return 0
     if type(form) is Floating:  # Tracing each array in each round would slow down a run's start.
-        return (
-            math.prod(like.shape)
-            * jnp.dtype(like.dtype if form.dtype is None else form.dtype).itemsize
-        )
+        dtype = jnp.dtype(like.dtype if form.dtype is None else form.dtype)
+        return math.prod(like.shape) * dtype.itemsize
     key = jax.eval_shape(jax.random.key, 0)
     message = jax.eval_shape(lambda x, key: form.encode(x, key)[0], like, key)
     return message.size * message.dtype.itemsize

@@ -39,7 +39,7 @@ def describe_training(program: Program, shapes: Shapes | None, memo: Memo) -> li
     The batch gets the given `shapes` if the loss accepts them, and each description has those that
     were used as its "inputs". `memo` keeps the results for runs with the same model and loss.
     """
-    objective = _untraced(program)
+    objective = _without_shared_trace(program)
     takes_value = not {"value", *keywords.FUNCTIONS}.isdisjoint(program.algorithm.extra_args)
 
     def results(params: PyTree, state: PyTree, *others: Any) -> Any:
@@ -73,13 +73,13 @@ def describe_evaluation(
         batch = abstract_batch(test.take(np.zeros(1, int)), rows)
 
     def metrics(*arguments: Any) -> Any:
-        return [_untraced(program)(*arguments, train=False)[1]]
+        return [_without_shared_trace(program)(*arguments, train=False)[1]]
 
     return _describe_loss(metrics, program, batch, shapes, memo.setdefault("evaluation", {}))[0]
 
 
-def _untraced(program: Program) -> Objective:
-    """Returns the objective as it is on a mesh, where its gradient passes through no `jit`."""
+def _without_shared_trace(program: Program) -> Objective:
+    """Returns the objective without its `jit`, so that it is described as it is on a mesh."""
     return dataclasses.replace(program.objective, traces=None)
 
 

@@ -26,7 +26,7 @@ def options() -> Options:
 
 @contextlib.contextmanager
 def for_eager_calls() -> Iterator[None]:
-    """Gives `options` to all that this thread compiles for CPUs, such as Flax's initializers.
+    """Applies `options` to this thread's CPU compilations, such as those of Flax's initializers.
 
     JAX has no setting for this, and XLA reads XLA_FLAGS only once per process.
     """
