@@ -129,9 +129,9 @@ def test_the_variants_are_found():
 )
 @pytest.mark.parametrize("recipe", RECIPES)
 @pytest.mark.release
-@pytest.mark.gpu("gpt2_small:ethernet", cards=8, cudnn=True)
+@pytest.mark.gpu("gpt2_small:ethernet", cards=8)
 @pytest.mark.gpu("transformer_wmt14:base", long=True)
-@pytest.mark.gpu("imagenet_decentlam:8k", "adpsgd_cifar10", long=True, cudnn=True)
+@pytest.mark.gpu("imagenet_decentlam:8k", "adpsgd_cifar10", long=True)
 def test_a_recipe_trains_on_synthetic_data(recipe, tmp_path):
     name, *variant = recipe.split(":")
     config = importlib.import_module(f"configs.{name}").get_config(*variant)

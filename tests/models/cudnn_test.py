@@ -76,9 +76,9 @@ def trained(implementation, placement, frozen):
 @pytest.mark.weekly("mesh-True", "data-False", "tensor-False", "node by node-False")
 @pytest.mark.slow
 @pytest.mark.parametrize(("placement", "frozen"), covering(PLACEMENTS, [True, False]))
-@pytest.mark.gpu("simulated-False", cudnn=True)
-@pytest.mark.gpu("tensor-False", cards=4, cudnn=True)
-@pytest.mark.gpu("fsdp-False", cards=8, cudnn=True)
+@pytest.mark.gpu("simulated-False")
+@pytest.mark.gpu("tensor-False", cards=4)
+@pytest.mark.gpu("fsdp-False", cards=8)
 def test_own_cudnn_attention_trains_like_xla(placement, frozen):
     changes, test_loss = trained("cudnn", placement, frozen)
     expected, expected_loss = trained("xla", "simulated", frozen)
@@ -104,7 +104,7 @@ def test_a_bias_works_with_sharded_heads_outside_shard_map():
 
 
 @pytest.mark.slow
-@pytest.mark.gpu(cards=2, only=True, cudnn=True)
+@pytest.mark.gpu(cards=2, only=True)
 def test_nodes_keep_the_shardings_of_an_explicit_mesh():
     mesh = jax.make_mesh((2,), ("node",), (jax.sharding.AxisType.Explicit,))
     nodes = jaxdec.Nodes(mesh, jaxdec.topology.complete(2))

@@ -5,7 +5,6 @@ The mark `gpu` selects them. A function may have several such marks, for differe
     @pytest.mark.gpu                       # It runs on one GPU, and on CPUs as usual.
     @pytest.mark.gpu("mesh-*", cards=4)    # The cases with such ids do, and need four GPUs.
     @pytest.mark.gpu(only=True)            # It does not run on CPUs.
-    @pytest.mark.gpu(cudnn=True)           # It runs cuDNN, which is emulated up to JAX 0.12.1.
     @pytest.mark.gpu(long=True)            # On GPUs, it runs only in `make test-release`.
 
 With the mark `oldest` too, `make test-release` repeats it on the oldest JAX. To run some tests, use
@@ -128,12 +127,7 @@ def is_selected(test):
 
 
 def skip_if_unavailable(test):
-    """Skips a test that needs more GPUs than there are, or a cuDNN that cannot be emulated."""
-    marks = list(test.iter_markers("gpu"))
-    lacks_cudnn = "EMU_HOSTS" in os.environ and jax.__version_info__ >= (0, 12, 2)
-    if lacks_cudnn and any(mark.kwargs.get("cudnn") for mark in marks):
-        reason = "the emulated driver lacks cuThreadExchangeStreamCaptureMode, which cuDNN needs"
-        test.add_marker(pytest.mark.skip(reason=reason))
-    cards = max(mark.kwargs.get("cards", 1) for mark in marks)
+    """Skips a test that needs more GPUs than there are."""
+    cards = max(mark.kwargs.get("cards", 1) for mark in test.iter_markers("gpu"))
     if cards > (found := jax.device_count()):
         test.add_marker(pytest.mark.skip(reason=f"needs {cards} GPUs, but found {found}"))
