@@ -100,10 +100,15 @@ def test_a_library_that_loses_the_overlap_is_named(backend, driver, order, cause
     assert [cause in call.args[0] for call in warn.call_args_list] == [True] * bool(cause)
 
 
-def test_the_gh200_has_the_peak_of_the_h100_and_its_own_memory():
-    assert flops.peak("NVIDIA GH200 480GB", "bfloat16") == 989e12
-    chip = targets.describe_target("cuda:gh200:2x4").chip
-    assert (chip.flops, chip.memory // 2**30) == (989e12, 94)
+@pytest.mark.parametrize(
+    ("kind", "name", "gibibytes"),
+    [("gh200", "NVIDIA GH200 480GB", 94), ("h200", "NVIDIA H200", 140)],
+)
+def test_hopper_cards_have_the_peak_of_the_h100_and_their_own_memory(kind, name, gibibytes):
+    assert flops.peak(name, "bfloat16") == 989e12
+    chip = targets.describe_target(f"cuda:{kind}:2x4").chip
+    assert (chip.flops, chip.memory // 2**30) == (989e12, gibibytes)
+    assert targets.gpu_named(f"NVIDIA {kind.upper()}") == chip
 
 
 @pytest.mark.parametrize(

@@ -6,9 +6,9 @@ ends with the verdict of `jaxdec plan`. Without --compute_seconds, a step runs a
 Run: jaxdec audit --config=configs/NAME.py --target=cuda:h100:2x8
 
 A GPU target is cuda:KIND:HOSTSxDEVICES, where KIND is t4, p100, v100, v100-16gb, a40, l4, a100,
-h100, gh200, b200, rtx2080ti, rtx3090, rtx4090, rtx5090 or a6000, and DEVICES is per host. A TPU
-target is tpu:KIND:SHAPE, where KIND is v5e, v5p or v6e and SHAPE is the slice shape, AxB or AxBxC.
-A CPU target is cpu:DEVICES.
+h100, h200, gh200, b200, rtx2080ti, rtx3090, rtx4090, rtx5090 or a6000, and DEVICES is per host. A
+TPU target is tpu:KIND:SHAPE, where KIND is v5e, v5p or v6e and SHAPE is the slice shape, AxB or
+AxBxC. A CPU target is cpu:DEVICES.
 """
 
 import json

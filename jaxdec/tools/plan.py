@@ -12,9 +12,9 @@
   --json=FILE                       Writes the full results
   --png=FILE.png                    Plots the speed-up against the link rate
 
-KIND is t4, p100, v100, v100-16gb, a40, l4, a100, h100, gh200, b200, rtx2080ti, rtx3090, rtx4090,
-rtx5090 or a6000. Unless it was measured, a step runs at 45 % of the device's peak. Without --audit,
-gossip overlaps fully. jaxdec/planning/runtime/profile.py describes the fields of a profile.
+KIND is t4, p100, v100, v100-16gb, a40, l4, a100, h100, h200, gh200, b200, rtx2080ti, rtx3090,
+rtx4090, rtx5090 or a6000. Unless it was measured, a step runs at 45 % of the device's peak. Without
+--audit, gossip overlaps fully. jaxdec/planning/runtime/profile.py describes a profile's fields.
 
 If config.local_steps is set, the command compares numbers of local steps and formats of messages,
 and says whether DiLoCo, gossip or sparse updates suit the link. For peers, it predicts the choice

@@ -31,7 +31,7 @@ def default_mlp(gpu, **fields):
     return audit(config, targets.find(f"cuda:{gpu}:2x4"), [0], compares=False)
 
 
-@pytest.mark.weekly("gh200", "b200", "a40", "l4", "t4", "p100", "*-16gb", "rtx[234]*", "a6000")
+@pytest.mark.weekly("*h200", "b200", "a40", "l4", "t4", "p100", "*-16gb", "rtx[234]*", "a6000")
 @pytest.mark.parametrize("gpu", targets.CHIPS["cuda"])
 def test_gossip_overlaps_on_every_gpu(gpu):
     found = default_mlp(gpu)

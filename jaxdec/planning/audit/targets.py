@@ -118,6 +118,7 @@ _CORES = {
 _GPUS = {
     "NVIDIA H100 80GB HBM3": ((9, 0), 132, 1.98, 50),
     "NVIDIA GH200 120GB": ((9, 0), 132, 1.98, 60),
+    "NVIDIA H200": ((9, 0), 132, 1.98, 60),
     "NVIDIA A100-SXM4-80GB": ((8, 0), 108, 1.41, 40),
     "NVIDIA B200": ((10, 0), 148, 1.965, 126),
     "NVIDIA A40": ((8, 6), 84, 1.74, 6),
@@ -156,6 +157,7 @@ CHIPS = {
         "h100": _gpu("NVIDIA H100 80GB HBM3", 84942979072, 3.352e12, link=450e9, network=8 * 50e9),
         # We assume four to a host, each with a NIC of 200 Gbit/s, and the NVLink of an H100.
         "gh200": _gpu("NVIDIA GH200 120GB", 101468602368, 4.023e12, link=450e9, network=4 * 25e9),
+        "h200": _gpu("NVIDIA H200", 143771 << 20, 4.8e12, link=450e9, network=8 * 50e9),
         "a100": _gpu("NVIDIA A100-SXM4-80GB", 85100068864, 2.039e12, link=300e9, network=8 * 25e9),
         "b200": _gpu("NVIDIA B200", 180e9, 8e12, link=900e9, network=8 * 50e9),
         "a40": _gpu("NVIDIA A40", 48e9, 696e9, link=PCIE_4, network=ETHERNET),
