@@ -13,18 +13,21 @@ import jax
 # jaxlib accepts either name of the fraction, but not both. It calls this one deprecated, yet a
 # script that sets its own fraction later is likely to use it, and must then replace ours.
 FRACTION = "XLA_PYTHON_CLIENT_MEM_FRACTION"
-MEMORY_VARIABLES = (
-    FRACTION,
-    "XLA_CLIENT_MEM_FRACTION",
-    "XLA_PYTHON_CLIENT_PREALLOCATE",
-    "XLA_PYTHON_CLIENT_ALLOCATOR",
-)
+_FRACTIONS = FRACTION, "XLA_CLIENT_MEM_FRACTION"
+MEMORY_VARIABLES = (*_FRACTIONS, "XLA_PYTHON_CLIENT_PREALLOCATE", "XLA_PYTHON_CLIENT_ALLOCATOR")
 DEFAULT_FRACTION = 0.75  # The part of a GPU's memory that JAX preallocates.
 # `jax.distributed.initialize` also sets both.
 _OPTIONS = "jax_cuda_visible_devices", "jax_rocm_visible_devices"
 # By "ROCm environment variables" in AMD's manual, each of these selects GPUs.
 _AMD_VARIABLES = "HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
 _AMD_NODES = pathlib.Path("/sys/class/kfd/kfd/topology/nodes")
+# These leave NCCL only TCP on loopback: no InfiniBand, no cloud's plugin, no NVLink between hosts.
+_NCCL_ON_LOOPBACK = {
+    "NCCL_NET": "Socket",
+    "NCCL_SOCKET_IFNAME": "lo",
+    "NCCL_IB_DISABLE": "1",
+    "NCCL_MNNVL_ENABLE": "0",
+}
 
 
 class View(NamedTuple):
@@ -110,11 +113,44 @@ def share_memory(used: Sequence[View], process: int) -> None:
     `used[i]` holds the GPUs that process i has `claimed_gpus`, and `process` is the index of this
     process. If the user has set one of JAX's memory variables, nothing changes.
     """
-    own = used[process]
+    _divide_memory(_sharers(used, used[process]), unless=MEMORY_VARIABLES)
+
+
+def _sharers(used: Sequence[View], own: View) -> int:
+    """Returns the largest number of processes on any GPU of `own`."""
     neighbours = [each.visible for each in used if each.host == own.host]
-    sharers = max((sum(gpu in each for each in neighbours) for gpu in own.visible), default=1)
-    if sharers > 1 and not any(map(os.environ.get, MEMORY_VARIABLES)):
+    return max((sum(gpu in each for each in neighbours) for gpu in own.visible), default=1)
+
+
+def _divide_memory(sharers: int, unless: Sequence[str]) -> None:
+    if sharers > 1 and not any(map(os.environ.get, unless)):
         os.environ[FRACTION] = f"{DEFAULT_FRACTION / sharers:.4g}"
+
+
+def rehearse_pod(used: Sequence[View], process: int) -> str | None:
+    """Lets the processes of a job on one machine run NCCL's collectives on a GPU that they share.
+
+    NCCL refuses two ranks on one GPU, unless it believes that they are on different hosts. So each
+    process gets a host id of its own, and a share of the memory. Without preallocation that share
+    is still the limit with which a step's memory is compared, so only a user's fraction replaces
+    it. All processes must call this before JAX's backend starts.
+
+    Args:
+      used: The `claimed_gpus` of each process.
+      process: The index of this process.
+
+    Returns:
+      A warning for the user, or None if no GPU is shared, in which case nothing changes.
+    """
+    if all(_sharers(used, each) == 1 for each in used):
+        return None
+    _divide_memory(_sharers(used, used[process]), unless=_FRACTIONS)
+    os.environ.update(_NCCL_ON_LOOPBACK, NCCL_HOSTID=f"jaxdec-process-{process}")
+    count = len({gpu for each in used for gpu in each.visible})
+    return (
+        f"{len(used)} processes share {'one GPU' if count == 1 else f'{count} GPUs'} and connect "
+        "over loopback, so this job's results are valid, but its speeds mean nothing"
+    )
 
 
 def claim_among_equals(process: int, processes: int, limit: int | None) -> None:
@@ -138,6 +174,7 @@ def isolation_warning(views: Sequence[View]) -> str | None:
             return (
                 f"{views.count(each)} processes on {each.host} see only CUDA_VISIBLE_DEVICES="
                 f"{','.join(each.visible)}, so NCCL may fail; start at most one process per GPU, "
-                "and under Slurm use --gpus-per-node instead of --gpus-per-task"
+                "and under Slurm use --gpus-per-node instead of --gpus-per-task, or share a GPU "
+                "with jaxdec launch"
             )
     return None

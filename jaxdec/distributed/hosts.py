@@ -24,7 +24,7 @@ from jaxdec.distributed.control_sockets import (
     meet,
     meet_again,
 )
-from jaxdec.distributed.launchers import LOOPBACK, Job, listening_address
+from jaxdec.distributed.launchers import LAUNCHED, LOOPBACK, Job, listening_address
 from jaxdec.distributed.watchdog import MainThread
 from jaxdec.errors import EXIT_CODES, HostsError, TrainingInterruptedError, exit_code, print_warning
 from jaxdec.xla import cache, flags, internals
@@ -200,13 +200,18 @@ def _prepare_backend(process: int, spans_hosts: bool) -> None:
     if not any(remote) and len(set(_hostnames)) == 1:
         internals.bind_cpu_collectives(client, LOOPBACK)
     gpus.claim(views, process)
+    if LAUNCHED in os.environ:  # Under other launchers, equal names may stand for different GPUs.
+        used = [gpus.View(*each) for each in exchange(gpus.claimed_gpus(views[process]))]
+        sharing = gpus.rehearse_pod(used, process)
+    else:
+        sharing = gpus.isolation_warning(views)
     autotuning.choose(exchange)
     cache.disable_if_unsafe()
     if process == 0 and (warning := autotuning.kinds_warning()):
         print_warning(warning)
     if jax.default_backend() != "cpu":
-        if process == 0 and (warning := gpus.isolation_warning(views)):
-            print_warning(warning)
+        if process == 0 and sharing:
+            print_warning(sharing)
         return
     for index, (view, address) in enumerate(zip(views, addresses, strict=True)):
         if any(remote) and address.startswith(("127.", "::1")):

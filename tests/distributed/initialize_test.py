@@ -165,3 +165,32 @@ def test_processes_on_one_gpu_share_its_memory(hosts, visible, variables, fracti
             assert os.environ.get(gpus.FRACTION) == fraction
             options = xla_client.generate_pjrt_gpu_plugin_options()  # Raises on a conflict.
         assert fraction is None or options["memory_fraction"] == float(fraction)
+
+
+@pytest.mark.oldest
+@pytest.mark.parametrize(
+    ("cards", "variables", "fractions", "shared"),
+    [
+        ("000", {}, [0.25] * 3, "3 processes share one GPU"),
+        ("010", {}, [0.375, None, 0.375], "3 processes share 2 GPUs"),
+        ("00", {"XLA_PYTHON_CLIENT_PREALLOCATE": "false"}, [0.375] * 2, "share one GPU"),
+        ("00", {"XLA_CLIENT_MEM_FRACTION": ".4"}, [0.4] * 2, "share one GPU"),
+    ],
+)
+def test_processes_on_one_gpu_pose_as_hosts(cards, variables, fractions, shared):
+    used, ids = [gpus.View("a", [card]) for card in cards], set()
+    of_a_cluster = {"NCCL_NET": "IB", "NCCL_SOCKET_IFNAME": "ib0", "NCCL_HOSTID": "a"}
+    for i, fraction in enumerate(fractions):
+        with mock.patch.dict(os.environ, variables | of_a_cluster, clear=True):
+            assert shared in gpus.rehearse_pod(used, i)
+            assert (os.environ["NCCL_NET"], os.environ["NCCL_SOCKET_IFNAME"]) == ("Socket", "lo")
+            assert xla_client.generate_pjrt_gpu_plugin_options().get("memory_fraction") == fraction
+            ids.add(os.environ["NCCL_HOSTID"])
+    assert len(ids) == len(cards)
+
+
+@pytest.mark.parametrize("cards", [["0", "1"], ["01", "23"], ["", ""]])
+def test_processes_that_share_no_gpu_keep_their_settings(cards):
+    with mock.patch.dict(os.environ, clear=True):
+        assert gpus.rehearse_pod([gpus.View("a", list(each)) for each in cards], 0) is None
+        assert not os.environ

@@ -7,7 +7,8 @@
 
 On this machine, the launcher calls jaxdec.initialize() in each process before the script runs. With
 a job file, the script must make that call itself. On SIGTERM or Ctrl-C, the local processes save a
-checkpoint and exit with code 75, which means that the run can be resumed.
+checkpoint and exit with code 75, which means that the run can be resumed. With fewer GPUs than
+processes, they share the GPUs, which rehearses a pod but says nothing about its speed.
 """
 
 import argparse
