@@ -210,6 +210,16 @@ def plots():
 
 
 @pytest.fixture
+def default_precision(monkeypatch):
+    """Lets GPUs multiply as they do for users, in TF32, also in the programs that a test starts."""
+    monkeypatch.delenv("JAX_DEFAULT_MATMUL_PRECISION", raising=False)
+    before = jax.config.jax_default_matmul_precision
+    jax.config.update("jax_default_matmul_precision", None)  # Unlike a context, for all threads.
+    yield
+    jax.config.update("jax_default_matmul_precision", before)
+
+
+@pytest.fixture
 def quick_retries(monkeypatch):
     """Retries failed reads without pausing."""
     monkeypatch.setattr("jaxdec.storage.RETRY_SECONDS", (0, 0, 0))

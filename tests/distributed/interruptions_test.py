@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 POD = ROOT / "tests/programs/pod.py"
 
 
-@pytest.mark.gpu(cards=2, long=True)
+@pytest.mark.gpu(long=True)
 def test_ctrl_c_in_one_process_saves_and_interrupts_both(tmp_path):
     one_device = {"JAX_NUM_CPU_DEVICES": "1"}
     for output in gpus.run_job(POD, "interrupt", tmp_path, env=one_device, code=130):
@@ -29,7 +29,7 @@ def test_a_transfer_that_never_ends_ends_the_job(tmp_path):
     assert output.count("a collective hangs") == 2
 
 
-@pytest.mark.gpu(only=True, cards=2)
+@pytest.mark.gpu(only=True)
 def test_an_error_that_follows_the_loss_of_a_host_gives_way_to_its_name(tmp_path):
     """A collective that XLA has aborted returns arbitrary values, which look like divergence."""
     with gpus.job(POD, "freeze", tmp_path, 15) as (survivor, _):

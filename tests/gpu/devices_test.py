@@ -110,7 +110,6 @@ def test_checkpoints_and_exports_move_between_gpus_and_cpus(tmp_path):
     assert "[CpuDevice" in gpus.run("-c", export, "export", tmp_path / "run", tmp_path / "out")
 
 
-@pytest.mark.gpu(cards=2)
 def test_a_job_of_two_processes_equals_the_simulation(tmp_path):
     gpus.run_job("-m", moving_run.__name__, "job", tmp_path)
     job = jaxdec.load(tmp_path, moving_run.model())

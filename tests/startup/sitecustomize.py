@@ -12,6 +12,10 @@ if not os.environ.get("TEST_WITH_DEFAULTS"):
     gc.set_threshold(50_000, 20, 20)
     atexit.register(gc.freeze)
 
+if {"EMU_HOSTS", "JAXDEC_LOCAL_PROCESSES", "JAXDEC_PROCESS"} <= os.environ.keys():
+    # An emulated NCCL tells hosts apart by this variable, and ignores NCCL_HOSTID.
+    os.environ["EMU_HOST"] = os.environ["JAXDEC_PROCESS"]
+
 if not os.environ.get("TEST_DRAWS_PLOTS"):
     # The whole module is replaced, so that matplotlib is not even imported.
     sys.modules["jaxdec.loop.reporting.plots"] = types.SimpleNamespace(

@@ -8,7 +8,8 @@ The mark `gpu` selects them. A function may have several such marks, for differe
     @pytest.mark.gpu(long=True)            # On GPUs, it runs only in `make test-release`.
 
 With the mark `oldest` too, `make test-release` repeats it on the oldest JAX. To run some tests, use
-`make test-gpu GPU_TESTS="tests/gossip -k int2"`.
+`make test-gpu GPU_TESTS="tests/gossip -k int2"`. `cards` counts the GPUs of one process, since the
+processes of a `job` can share them.
 """
 
 import contextlib
@@ -22,13 +23,15 @@ import sys
 import jax
 import pytest
 
+from jaxdec.distributed import launchers
 from tests import ON_GPUS
 from tests.support import cluster
 from tests.support.loopback_hosts import free_port
 
+IS_EMULATED = "EMU_HOSTS" in os.environ
 # An emulated driver can give a machine several hosts, and slow links between them.
 NEEDS_EMULATOR = pytest.mark.skipif(
-    "EMU_HOSTS" not in os.environ, reason="needs the hosts or slow links of an emulated driver"
+    not IS_EMULATED, reason="needs the hosts or slow links of an emulated driver"
 )
 
 
@@ -50,11 +53,15 @@ def run_job(*arguments, code=0, **options):
 
 @contextlib.contextmanager
 def job(*arguments, processes=2, cards=1, env=None):
-    """Starts Python as a job on loopback, and yields its processes, each with `cards` GPUs."""
+    """Starts Python as a job on loopback, and yields its processes, each with `cards` GPUs.
+
+    If there are too few GPUs, the processes share them, as those of `jaxdec launch` do.
+    """
     common = {
         "JAX_COORDINATOR_ADDRESS": f"127.0.0.1:{free_port()}",
         "JAXDEC_JOB_TOKEN": secrets.token_hex(),
         "JAXDEC_PROCESSES": str(processes),
+        launchers.LAUNCHED: str(processes),
     } | (env or {})
     with contextlib.ExitStack() as stack:
         started = []
@@ -64,6 +71,13 @@ def job(*arguments, processes=2, cards=1, env=None):
                 stack.enter_context(_started([sys.executable, *arguments], own | common))
             )
         yield started
+
+
+def launch_on_one_card(*program, processes):
+    """Returns a context manager that yields `jaxdec launch`, whose processes share a GPU."""
+    command = [sys.executable, "-m", "jaxdec", "launch", f"--processes={processes}", *program]
+    fractions = dict.fromkeys(["XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION"])
+    return _started(command, _visible(0, 1) | fractions | {"NCCL_DEBUG": "WARN"})
 
 
 def under_mpirun(*arguments, cards):
@@ -88,6 +102,9 @@ def _started(command, env):
     with process, process.log:
         try:
             yield process
+        except BaseException:  # The cause may be in another process than the one that failed.
+            print(f"The output of {process.args}:\n{process.output()}")
+            raise
         finally:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)
@@ -96,8 +113,9 @@ def _started(command, env):
 def _visible(first, count):
     listed = os.environ.get("CUDA_VISIBLE_DEVICES")
     names = listed.split(",") if listed else list(map(str, range(jax.device_count())))
-    assert first + count <= len(names), f"this test needs the mark gpu(cards={first + count})"
-    return {"CUDA_VISIBLE_DEVICES": ",".join(names[first : first + count])}
+    assert count <= len(names), f"this test needs the mark gpu(cards={count})"
+    own = (names[i % len(names)] for i in range(first, first + count))
+    return {"CUDA_VISIBLE_DEVICES": ",".join(own)}
 
 
 def describe():

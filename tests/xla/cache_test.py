@@ -94,7 +94,7 @@ def test_a_step_without_a_cache_or_with_the_users_option_divides_autotuning(opti
 
 
 @pytest.mark.oldest
-@pytest.mark.gpu(only=True, cards=2, long=True)
+@pytest.mark.gpu(only=True, long=True)
 def test_a_job_loads_its_step_survives_a_damaged_cache_and_ends_quietly(tmp_path):
     flags = os.environ.get("XLA_FLAGS", "") + " --xla_gpu_autotune_level=4"
     flags += " --xla_gpu_shard_autotuning=false"
