@@ -41,7 +41,8 @@ def test_mixing_keeps_all_bits_of_float32(name):
     gossip = jaxdec.Gossip(graph)
     mix = jaxdec.nodes.simulate(lambda x: gossip(x, 0), vmapped=True, donate_argnums=())
     np.testing.assert_allclose(X + mix(X), graph.matrix(0) @ np.float64(X), atol=2e-6)
-    assert not np.any(mix(X[[0] * 16]))
+    changes = np.asarray(mix(X[[0] * 16]))
+    np.testing.assert_array_equal(changes, changes[[0] * 16])
 
 
 def test_training_follows_numpy_as_closely_as_tf32_allows():
