@@ -120,11 +120,11 @@ def test_a_plain_fit_trains_without_a_warning(name, monkeypatch):
 @pytest.mark.parametrize("name", CUDNN)
 def test_a_gpu_warns_and_takes_xlas_attention(name, monkeypatch):
     monkeypatch.setattr(attention, "_cuda_capability", lambda: 8.0)
-    assert attention.cudnn_obstacle(jnp.bfloat16, 64, 0.0) is None
+    assert attention.cudnn_obstacle(True, jnp.bfloat16, 64) is None
     CUDNN[name](monkeypatch)
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
     with pytest.warns(RuntimeWarning, match="lacks the known rules of cuDNN"):
-        assert "cannot use cuDNN" in attention.cudnn_obstacle(jnp.bfloat16, 64, 0.0)
+        assert "cannot use cuDNN" in attention.cudnn_obstacle(True, jnp.bfloat16, 64)
 
 
 @pytest.mark.parametrize("name", CONSTANTS)

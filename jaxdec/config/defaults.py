@@ -520,7 +520,7 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "model.flash_attention": (
         bool,
-        "Use cuDNN's flash attention where it is supported. Defaults to True (gpt).",
+        "Use cuDNN's flash attention where it is supported. Defaults to True (gpt, transformer).",
     ),
     "model.style": (str, "Architecture: 'gpt2' or 'llama' (gpt)."),
     "model.vocabulary_multiple": (

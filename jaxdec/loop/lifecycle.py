@@ -29,6 +29,7 @@ from jaxdec.loop.run_context import (
 )
 from jaxdec.loop.store import Store
 from jaxdec.models.gpt import Gpt
+from jaxdec.models.transformer import Transformer
 from jaxdec.run.optimizer import hierarchy, muon_run
 from jaxdec.run.processes import Processes
 from jaxdec.run.program import Program
@@ -137,7 +138,9 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
     if isinstance(run.task.model, Gpt):
         batch = run.program.abstract_batch()
         is_packed = isinstance(batch, dict) and "segments" in batch
-        yield "attention: XLA (packed rows)" if is_packed else run.task.model.describe_attention()
+        yield run.task.model.describe_attention(batch["segments"].shape[-1] if is_packed else 0)
+    if isinstance(run.task.model, Transformer):
+        yield run.task.model.describe_attention()
     if hint := _second_moment_note(run.program):
         yield hint
 

@@ -4,7 +4,6 @@ import dataclasses
 import functools
 import math
 from collections.abc import Collection, Sequence
-from operator import itemgetter
 from typing import Any, NamedTuple
 
 import jax
@@ -263,10 +262,11 @@ class Gpt(nnx.Module):
         else:
             apply_block = remat(Block.__call__) if self.remat else Block.__call__
             for i, (block, key) in enumerate(zip(self.blocks, keys[1:], strict=True)):
-                x = apply_block(block, x, key, positions, *jax.tree.map(itemgetter(i), each))
+                own = (None if rows is None else rows[i] for rows in each)
+                x = apply_block(block, x, key, positions, *own)
         return self.norm(x).astype(self.dtype)
 
-    def _windows_and_frequencies(self, length: int) -> tuple[jax.Array | None, ...]:
+    def _windows_and_frequencies(self, length: int) -> tuple[Any, ...]:
         """Returns the last arguments of `Block` with a row for each block, if the blocks differ."""
         if self.layer_kinds is None:
             return ()
@@ -276,7 +276,9 @@ class Gpt(nnx.Module):
             for x in self.layer_kinds
         }
         stacked = jnp.stack([frequencies[x] for x in self.layer_kinds])
-        return jnp.array(windows) if min(windows) < length else None, stacked
+        if min(windows) >= length:
+            return None, stacked
+        return attention.Window(jnp.array(windows), tuple(windows)), stacked
 
     def logits(self, features_BxTxD: jax.Array) -> jax.Array:
         """Computes logits from the final hidden states, which may cover any number of positions."""
@@ -291,14 +293,13 @@ class Gpt(nnx.Module):
         """Returns the block that holds the parameter at `path`, or the stack of all blocks."""
         return self.blocks.layers if isinstance(self.blocks, LayerStack) else self.blocks[path[1]]
 
-    def describe_attention(self) -> str:
-        """Returns a log line that names the attention implementation, and why it was chosen."""
-        if not self.flash_attention:
-            return "attention: XLA (flash_attention=False)"
-        if any((x.window or self.context) < self.context for x in self.layer_kinds or ()):
-            return "attention: XLA for rows that are longer than the sliding window"
-        obstacle = attention.cudnn_obstacle(self.dtype, self.head_size, self.drop.rate)
-        return f"attention: XLA ({obstacle})" if obstacle else "attention: cuDNN flash attention"
+    def describe_attention(self, packed_length: int = 0) -> str:
+        """Returns a log line that names the attention implementation, and why it was chosen.
+
+        For packed sequences, `packed_length` is the length of a row.
+        """
+        layer = attention.CausalAttention(self.drop.rate, self.flash_attention)
+        return attention.describe(layer.obstacle(self.dtype, self.head_size, packed_length))
 
     def split_axes(self, devices: int) -> dict[str, int]:
         """Returns {parameter name: sharded axis} for tensor parallelism over `devices` devices.
@@ -397,7 +398,7 @@ class Block(nnx.Module):
         x_BxTxD: jax.Array,
         key: jax.Array | None = None,
         positions: jax.Array | None = None,
-        window: jax.Array | None = None,
+        window: attention.Window | None = None,
         frequencies: jax.Array | None = None,
     ) -> jax.Array:
         """Applies the block. For packed sequences, `positions` [B, T] restart in each example.
@@ -421,7 +422,7 @@ class Block(nnx.Module):
         x_BxTxD: jax.Array,
         key: jax.Array | None,
         positions: jax.Array | None,
-        window: jax.Array | None,
+        window: attention.Window | None,
         frequencies: jax.Array | None,
     ) -> jax.Array:
         batch, length, _ = x_BxTxD.shape

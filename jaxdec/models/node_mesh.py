@@ -66,22 +66,26 @@ def _is_stacked(x: Any) -> bool:
 
 
 def attend_per_device(
-    attend: Callable[..., jax.Array], q: jax.Array, k: jax.Array, v: jax.Array
+    attend: Callable[..., jax.Array], q: jax.Array, k: jax.Array, v: jax.Array, *masks: jax.Array
 ) -> jax.Array:
     """Calls an attention kernel on each device's share of the examples and heads.
 
     This function splits the work explicitly, because JAX cannot partition cuDNN's kernel
-    automatically inside the `shard_map` over nodes.
+    automatically inside the `shard_map` over nodes. All heads share the `masks`.
     """
     mesh, fsdp = _layout()
     if not mesh.manual_axes or not mesh.auto_axes:
-        return attend(q, k, v)
+        return attend(q, k, v, *masks)
     heads = () if fsdp else _dividing(k.shape[2], "model")
     spec = PartitionSpec(_batch_axes(len(k)), None, heads)
     with jax.sharding.use_abstract_mesh(mesh):
         return jax.shard_map(
-            attend, in_specs=spec, out_specs=spec, axis_names=set(mesh.auto_axes), check_vma=False
-        )(q, k, v)
+            attend,
+            in_specs=(spec, spec, spec, *[PartitionSpec(spec[0])] * len(masks)),
+            out_specs=spec,
+            axis_names=set(mesh.auto_axes),
+            check_vma=False,
+        )(q, k, v, *masks)
 
 
 def _cannot_index() -> bool:

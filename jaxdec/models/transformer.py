@@ -43,6 +43,7 @@ class Transformer(nnx.Module):
         training mode need `rngs`.
       remat: whether to use gradient checkpointing on each layer.
       dtype: the compute dtype; parameters, norms, softmax and logits are float32.
+      flash_attention: whether to use cuDNN's flash attention where it is supported.
       rngs: the random streams for initialization.
 
     Raises:
@@ -67,6 +68,7 @@ class Transformer(nnx.Module):
         remat: bool = False,
         dtype: DTypeLike = jnp.float32,
         *,
+        flash_attention: bool = True,
         rngs: nnx.Rngs,
     ):
         if width % heads or width % 2:
@@ -77,17 +79,14 @@ class Transformer(nnx.Module):
                 "a pair of sequence lengths"
             )
         self.dtype = dtype = blocks.compute_dtype(dtype)
-        self.remat = remat
+        self.remat, self.flash_attention, self.head_size = remat, flash_attention, width // heads
         self.embed = nnx.Embed(
             classes, width, embedding_init=nnx.initializers.normal(width**-0.5), rngs=rngs
         )
         self.drop = nnx.Dropout(dropout)
-        self.encoder = nnx.List(
-            [EncoderLayer(heads, width, mlp, dropout, dtype, rngs) for _ in range(layers)]
-        )
-        self.decoder = nnx.List(
-            [DecoderLayer(heads, width, mlp, dropout, dtype, rngs) for _ in range(layers)]
-        )
+        arguments = heads, width, mlp, dropout, dtype, flash_attention, rngs
+        self.encoder = nnx.List([EncoderLayer(*arguments) for _ in range(layers)])
+        self.decoder = nnx.List([DecoderLayer(*arguments) for _ in range(layers)])
 
     def __call__(
         self, inputs: Mapping[str, jax.Array], rngs: nnx.Rngs | jax.Array | None = None
@@ -205,6 +204,11 @@ class Transformer(nnx.Module):
             extended.append(own)
         return self._logits(x)[:, 0], extended
 
+    def describe_attention(self) -> str:
+        """Returns a log line that names the attention implementation, and why it was chosen."""
+        flash, size = self.flash_attention, self.head_size
+        return attention.describe(attention.cudnn_obstacle(flash, self.dtype, size, has_mask=True))
+
     def _embedded(
         self, tokens_BxT: jax.Array, positions: jax.Array, key: jax.Array | None
     ) -> jax.Array:
@@ -238,9 +242,16 @@ class EncoderLayer(nnx.Module):
     """A post-norm encoder layer: self-attention and an MLP."""
 
     def __init__(
-        self, heads: int, width: int, mlp: int, dropout: float, dtype: DTypeLike, rngs: nnx.Rngs
+        self,
+        heads: int,
+        width: int,
+        mlp: int,
+        dropout: float,
+        dtype: DTypeLike,
+        flash: bool,
+        rngs: nnx.Rngs,
     ):
-        self.attention = Attention(heads, width, dtype, rngs)
+        self.attention = Attention(heads, width, dtype, flash, rngs)
         self.attention_norm = PostNorm(width, dropout, dtype, rngs)
         self.mlp = FeedForward(width, mlp, dtype, rngs)
         self.mlp_norm = PostNorm(width, dropout, dtype, rngs)
@@ -259,11 +270,18 @@ class DecoderLayer(nnx.Module):
     """A post-norm decoder layer: self-attention, cross-attention and an MLP."""
 
     def __init__(
-        self, heads: int, width: int, mlp: int, dropout: float, dtype: DTypeLike, rngs: nnx.Rngs
+        self,
+        heads: int,
+        width: int,
+        mlp: int,
+        dropout: float,
+        dtype: DTypeLike,
+        flash: bool,
+        rngs: nnx.Rngs,
     ):
-        self.attention = Attention(heads, width, dtype, rngs)
+        self.attention = Attention(heads, width, dtype, flash, rngs)
         self.attention_norm = PostNorm(width, dropout, dtype, rngs)
-        self.cross = Attention(heads, width, dtype, rngs)
+        self.cross = Attention(heads, width, dtype, flash, rngs)
         self.cross_norm = PostNorm(width, dropout, dtype, rngs)
         self.mlp = FeedForward(width, mlp, dtype, rngs)
         self.mlp_norm = PostNorm(width, dropout, dtype, rngs)
@@ -300,7 +318,7 @@ def _decode_whole(
 class Attention(nnx.Module):
     """Multi-head attention without biases."""
 
-    def __init__(self, heads: int, width: int, dtype: DTypeLike, rngs: nnx.Rngs):
+    def __init__(self, heads: int, width: int, dtype: DTypeLike, flash: bool, rngs: nnx.Rngs):
         def linear(outputs: int) -> nnx.Linear:
             # Fan-in scaling equals Glorot initialization of each square block of a fused kernel.
             init = nnx.initializers.variance_scaling(1.0, "fan_in", "uniform")
@@ -308,7 +326,7 @@ class Attention(nnx.Module):
                 width, outputs, use_bias=False, kernel_init=init, dtype=dtype, rngs=rngs
             )
 
-        self.heads = heads
+        self.heads, self.flash = heads, flash
         self.query = linear(width)
         self.key_value = linear(2 * width)
         self.out = linear(width)
@@ -322,7 +340,10 @@ class Attention(nnx.Module):
         self, x_BxQxD: jax.Array, keys_values: KeysValues, seen_BxQxK: jax.Array
     ) -> jax.Array:
         q = self.query(x_BxQxD).reshape(*x_BxQxD.shape[:2], self.heads, -1)
-        return self.out(attention.attend(q, *keys_values, seen_BxQxK).reshape(x_BxQxD.shape))
+        obstacle = attention.cudnn_obstacle(self.flash, q.dtype, q.shape[-1], has_mask=True)
+        # In decoding, a single query has few scores, and padding would copy the cache for cuDNN.
+        attend = attention.attend if obstacle or q.shape[1] == 1 else attention.attend_with_cudnn
+        return self.out(attend(q, *keys_values, seen_BxQxK).reshape(x_BxQxD.shape))
 
 
 class FeedForward(nnx.Module):

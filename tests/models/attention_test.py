@@ -45,7 +45,8 @@ def test_values_and_gradients_are_those_of_jax(rows, window, dtype, tolerance):
     back = np.arange(length)[:, np.newaxis] - np.arange(length)
     mask = (back >= 0) & (back <= positions[..., np.newaxis]) & (back < (window or length))
 
-    ours = functools.partial(LAYER, positions=positions, window=window)
+    sliding = window and attention.Window(window, (window,))
+    ours = functools.partial(LAYER, positions=positions, window=sliding)
     theirs = functools.partial(jax.nn.dot_product_attention, mask=mask[:, np.newaxis])
     given = inputs(length, dtype)
     found = value_and_gradients(ours, *given)

@@ -14,6 +14,7 @@ import jaxdec
 from jaxdec.algorithms.blocks import decay_mask
 from jaxdec.models import Gpt, attention
 from jaxdec.run.tasks import chunked, classification
+from tests.support import cudnn
 from tests.support.compilation import compiled
 
 LLAMA = dict(style="llama", kv_heads=2, mlp=24, rope_base=50.0, tie_embeddings=False)
@@ -160,11 +161,11 @@ def test_fit_with_every_memory_option_matches_a_plain_step(
     _lower_the_limits(monkeypatch)
     shapes, kernel = set(), jax.nn.dot_product_attention
 
-    def emulated_cudnn(q, k, v, is_causal, implementation):
+    def emulated_cudnn(q, k, v, implementation, **options):
         shapes.add(q.shape)
-        return kernel(q, k, v, is_causal=is_causal)
+        return kernel(q, k, v, **options)
 
-    monkeypatch.setattr(attention, "cudnn_obstacle", lambda *_: None)
+    monkeypatch.setattr(attention, "cudnn_obstacle", lambda *_, **__: None)
     monkeypatch.setattr(jax.nn, "dot_product_attention", emulated_cudnn)
     options = dict(lift="mesh", mesh={"model": 2}, model_parallel=style) if style else {}
     result = jaxdec.fit(
@@ -190,21 +191,34 @@ def test_fit_with_every_memory_option_matches_a_plain_step(
         (9.0, {}, "cuDNN flash attention"),
         (7.5, {}, "compute capability 8.0"),
         (9.0, {"dtype": "float32"}, "needs dtype='bfloat16'"),
-        (9.0, {"heads": 8}, "multiple of 8 up to 128, not 4"),
+        (8.0, {"dtype": "float16"}, "cuDNN flash attention"),
+        (9.0, {"heads": 8}, "multiple of 8 up to 256, not 4"),
+        (9.0, {"head_size": 256}, "cuDNN flash attention"),
+        (8.9, {"head_size": 256}, "up to 128, not 256"),
+        (12.0, {"head_size": 256}, "up to 128, not 256"),
         (9.0, {"dropout": 0.1}, "does not support dropout"),
         (9.0, {"flash_attention": False}, "flash_attention=False"),
     ],
 )
 def test_the_logged_attention_is_the_one_that_is_traced(capability, fields, described, monkeypatch):
-    monkeypatch.setattr(attention, "_cuda_capability", lambda: capability)
-    monkeypatch.setattr(
-        "jax._src.cudnn.fused_attention_stablehlo.check_cudnn_version", lambda: 91000
-    )
+    cudnn.install(monkeypatch, capability)
     model = _model(**LLAMA | {"dtype": "bfloat16", "layers": 1} | fields)
     assert described in model.describe_attention()
     gradient = jax.grad(lambda model: model(BATCH["inputs"], jax.random.key(0)).sum())
     traced = jax.make_jaxpr(jax.vmap(gradient))(jax.tree.map(lambda x: np.stack([x, x]), model))
     assert ("dot_product_attention_bwd" in str(traced)) == ("XLA" not in model.describe_attention())
+
+
+@pytest.mark.oldest
+@pytest.mark.parametrize(("length", "described"), [(6, "cuDNN flash"), (7, "over 6 tokens")])
+def test_the_logged_attention_of_packed_rows_is_traced(length, described, monkeypatch):
+    cudnn.install(monkeypatch)
+    monkeypatch.setattr(attention, "MAX_MASKED_LENGTH", 6)
+    model, tokens = _model(dtype="bfloat16", layers=1), TOKENS[:, :length]
+    line = model.describe_attention(length)
+    assert (described if jax.__version_info__ >= (0, 11, 1) else "jax 0.11.1") in line
+    traced = jax.make_jaxpr(lambda model: model(tokens, segments=tokens))(model)
+    assert ("dot_product_attention_fwd" in str(traced)) == ("XLA" not in line)
 
 
 @pytest.mark.parametrize(
