@@ -22,6 +22,10 @@ GPU_EXTRA ?= cuda12
 GPU_PACKAGES ?=
 # Further arguments for pytest, such as a folder.
 GPU_TESTS ?=
+# Arguments for the benchmark, such as one of its parts.
+GPU_BENCH ?=
+# The Python of an existing environment. With it, test-gpu and bench-gpu install nothing.
+GPU_PYTHON ?=
 INTEROP := torch==2.16.0 transformers==5.27.1 peft==0.22.0
 
 # With libtpu installed, JAX would look for a TPU first.
@@ -32,7 +36,7 @@ unexport PYTHONDONTWRITEBYTECODE
 test test-ci test-release test-all: export GLIBC_TUNABLES ?= glibc.malloc.tcache_count=4096:glibc.malloc.mxfast=0
 
 .PHONY: install install-all quickstart lint docs clean
-.PHONY: test test-ci test-release test-all test-core test-maxtext test-gpu test-gpu-release
+.PHONY: test test-ci test-release test-all test-core test-maxtext test-gpu test-gpu-release bench-gpu
 
 install: $(BIN)/.dev
 
@@ -43,7 +47,8 @@ quickstart: $(BIN)/.core
 	@echo "plots: $(QUICKSTART)/plots   curves: pip install tensorboard && tensorboard --logdir $(QUICKSTART)"
 
 # CONTRIBUTING.md explains the marks.
-PYTEST = bin/python -m pytest -q --durations=$(DURATIONS)
+PYTEST_ARGUMENTS = -m pytest -q --durations=$(DURATIONS)
+PYTEST = bin/python $(PYTEST_ARGUMENTS)
 # Worksteal gives each process consecutive tests, which share their module's fixtures.
 PARALLEL := -n auto --dist worksteal
 # Jobs often wait for a network or a timeout, so they get more processes than there are cores.
@@ -53,17 +58,23 @@ QUICK = $(PYTEST) $(PARALLEL) -m quick
 test: $(BIN)/.dev
 	$(VENV)/$(QUICK)
 
-# These tests run one at a time, because they share the cards.
 PLUGIN := $(if $(GPU_RUNNER),cuda,$(GPU_EXTRA))
-on_gpus = TEST_ON_GPUS=1 PYTHONPATH=$(abspath $(1)/$(PLUGIN)) $(GPU_RUNNER) $(1)/$(PYTEST) -m "$(2)" $(GPU_TESTS)
+with_plugin = PYTHONPATH=$(abspath $(1)/$(PLUGIN)) $(GPU_RUNNER) $(1)/bin/python
+WITH_GPU := $(if $(GPU_PYTHON),$(GPU_RUNNER) $(GPU_PYTHON),$(call with_plugin,$(VENV)))
+# These tests run one at a time, because they share the cards.
+on_gpus = TEST_ON_GPUS=1 $(1) $(PYTEST_ARGUMENTS) -m "$(2)" $(GPU_TESTS)
 
-test-gpu: $(VENV)/$(PLUGIN)/.installed
-	$(call on_gpus,$(VENV),not gpu(long=True))
+test-gpu: $(if $(GPU_PYTHON),,$(VENV)/$(PLUGIN)/.installed)
+	$(call on_gpus,$(WITH_GPU),not gpu(long=True))
+
+bench-gpu: $(if $(GPU_PYTHON),,$(VENV)/$(PLUGIN)/.installed $(TORCH)/bin/.dev)
+	JAX_PLATFORMS=cuda,cpu $(WITH_GPU) -m experiments.gpu.run \
+		$(if $(GPU_PYTHON),,--torch-python=$(TORCH)/bin/python) $(GPU_BENCH)
 
 test-gpu-release: $(VENV)/$(PLUGIN)/.installed $(OLDEST)/$(PLUGIN)/.installed
 	@failed=0; \
-	$(call on_gpus,$(VENV),gpu(long=True)) || failed=1; \
-	$(call on_gpus,$(OLDEST),oldest) || failed=1; \
+	$(call on_gpus,$(call with_plugin,$(VENV)),gpu(long=True)) || failed=1; \
+	$(call on_gpus,$(call with_plugin,$(OLDEST)),oldest) || failed=1; \
 	exit $$failed
 
 # A recipe that names $(MAKE) itself would run even under `make -n`.

@@ -73,7 +73,7 @@ def loss(model: Any, batch: dict[str, jax.Array]) -> jax.Array:
     return optax.softmax_cross_entropy_with_integer_labels(logits, batch["y"]).mean()
 
 
-def stepper(name: str, nodes: int, vmapped: bool | None = None) -> Callable[[int], float]:
+def stepper(name: str, nodes: int) -> Callable[[int], float]:
     """Returns a function that runs a number of steps and returns the seconds per step."""
     make, (examples, *shape) = MODELS[name]
     rng = np.random.default_rng(0)
@@ -99,7 +99,7 @@ def stepper(name: str, nodes: int, vmapped: bool | None = None) -> Callable[[int
         updates, opt_state = tx.update(grads, opt_state, params, phase=phase)
         return (optax.apply_updates(params, updates), rest, opt_state), found
 
-    step = jaxdec.nodes.simulate(node_step, vmapped=vmapped)
+    step = jaxdec.nodes.simulate(node_step)
     state = jaxdec.nodes.stack((params, rest, tx.init(params)), nodes)
     taken = 0
 
@@ -116,24 +116,19 @@ def stepper(name: str, nodes: int, vmapped: bool | None = None) -> Callable[[int
     return take
 
 
-class NoTorchError(RuntimeError):
-    """torch is not installed, or does not support the device."""
-
-
 class Torch:
     """Controls a throughput_torch.py subprocess. Calling it times a number of steps.
 
     Raises:
-      NoTorchError: If the subprocess fails to start.
+      RuntimeError: If the subprocess fails to start.
     """
 
-    def __init__(self, name: str, nodes: int, device: str = "cpu", flags: Sequence[str] = ()):
+    def __init__(self, name: str, nodes: int, flags: Sequence[str] = ()):
         command = [
             sys.executable,
             str(timing.FOLDER / "throughput_torch.py"),
             name,
             str(nodes),
-            device,
             *flags,
         ]
         self._process = subprocess.Popen(
@@ -142,7 +137,7 @@ class Torch:
         started = self._read()
         if not started:
             self.close()
-            raise NoTorchError(f"the torch loop did not start on {device}; pip install torch")
+            raise RuntimeError("the torch loop did not start; pip install torch")
         self.parameters = int(started)
         self(2)
 

@@ -114,23 +114,20 @@ class Loop:
     Args:
       name: A key of `MODELS`.
       nodes: The number of models, a power of two.
-      device: The torch device.
       compiled: Whether to apply `torch.compile` to the model and its loss.
       workers: The number of processes that share the models, through shared memory.
     """
 
-    def __init__(
-        self, name: str, nodes: int, device: str, compiled: bool = False, workers: int = 1
-    ) -> None:
+    def __init__(self, name: str, nodes: int, compiled: bool = False, workers: int = 1) -> None:
         torch.manual_seed(0)
         make, shape = MODELS[name]
-        self.models = [make().to(device) for _ in range(nodes)]
+        self.models = [make() for _ in range(nodes)]
         self.steps = [torch.optim.Adam(m.parameters(), 1e-3, fused=True) for m in self.models]
         if name == "gpt":
-            self.inputs = self.labels = torch.randint(0, 256, (nodes, *shape), device=device)
+            self.inputs = self.labels = torch.randint(0, 256, (nodes, *shape))
         else:
-            self.inputs = torch.randn(nodes, *shape, device=device)
-            self.labels = torch.randint(0, 10, (nodes, shape[0]), device=device)
+            self.inputs = torch.randn(nodes, *shape)
+            self.labels = torch.randint(0, 10, (nodes, shape[0]))
         self.taken = 0
         self._loss = torch.compile(_loss) if compiled else _loss
         context = multiprocessing.get_context("fork")
@@ -181,20 +178,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("model", choices=MODELS)
     parser.add_argument("nodes", type=int)
-    parser.add_argument("device")
     parser.add_argument("--compile", action="store_true", help="use torch.compile")
     parser.add_argument("--workers", type=int, default=1, help="single-threaded CPU processes")
     args = parser.parse_args()
     if args.workers > 1:
         torch.set_num_threads(1)
-    loop = Loop(args.model, args.nodes, args.device, args.compile, args.workers)
+    loop = Loop(args.model, args.nodes, args.compile, args.workers)
     print(sum(x.numel() for x in loop.models[0].parameters()), flush=True)
     for line in sys.stdin:
         start = time.perf_counter()
         for _ in range(int(line)):
             loop.step()
-        if args.device != "cpu":
-            torch.cuda.synchronize()
         print((time.perf_counter() - start) / int(line), flush=True)
 
 

@@ -47,11 +47,13 @@ class Residual(nnx.Module):
         return nnx.relu(self.shortcut(x) + self.second(nnx.relu(self.first(x))))
 
 
-def resnet(rngs: nnx.Rngs) -> nnx.Module:
+def resnet(rngs: nnx.Rngs, *, for_cifar: bool = False) -> nnx.Module:
+    """Returns ResNet-18. The version for CIFAR does not shrink the image in its first layers."""
     widths = itertools.pairwise([64, 64, 64, 128, 128, 256, 256, 512, 512])
+    size, stride = (3, 1) if for_cifar else (7, 2)
     return nnx.Sequential(
-        *(_normed(3, 64, 7, 2, rngs), nnx.relu),
-        lambda x: nnx.max_pool(x, (3, 3), (2, 2), ((1, 1), (1, 1))),
+        *(_normed(3, 64, size, stride, rngs), nnx.relu),
+        lambda x: x if for_cifar else nnx.max_pool(x, (3, 3), (2, 2), ((1, 1), (1, 1))),
         *(Residual(inputs, outputs, rngs) for inputs, outputs in widths),
         *(lambda x: x.mean((1, 2)), nnx.Linear(512, 10, rngs=rngs)),
     )

@@ -41,10 +41,12 @@ class Residual(nn.Module):
         return (self.shortcut(x) + self.second(self.first(x).relu())).relu()
 
 
-def resnet() -> nn.Module:
+def resnet(*, for_cifar: bool = False) -> nn.Module:
     widths = itertools.pairwise([64, 64, 64, 128, 128, 256, 256, 512, 512])
+    size, stride = (3, 1) if for_cifar else (7, 2)
     return nn.Sequential(
-        *(_normed(3, 64, 7, 2), nn.ReLU(), nn.MaxPool2d(3, 2, 1)),
+        *(_normed(3, 64, size, stride), nn.ReLU()),
+        nn.Identity() if for_cifar else nn.MaxPool2d(3, 2, 1),
         *itertools.starmap(Residual, widths),
         *(nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(512, 10)),
     )

@@ -1,0 +1,58 @@
+"""The config of those workloads that train on a user's arrays: --config=config.py:NAME[,small]."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+from flax import nnx
+from ml_collections import ConfigDict
+
+import jaxdec
+from experiments.cost import usual_jaxdec
+from experiments.gpu import workloads
+
+STEPS_OF_DATA = 8
+SWEEP = [(graph, 0.1 / 3**i) for graph in ("ring", "complete") for i in range(4)]
+
+
+def get_config(variant: str) -> ConfigDict:
+    name, _, small = variant.partition(",")
+    workload = workloads.get(name, bool(small))
+    config = jaxdec.default_config()
+    config.update(workload=name, small=bool(small))
+    config.update(nodes=workload.nodes, batch_size=workload.nodes * workload.rows)
+    config.topology.name, config.schedule.name = "ring", "constant"
+    if name == "wmt":
+        config.algorithm.update(name="decentralized_adamw", learning_rate=1e-4)
+    else:
+        config.algorithm.update(name="dmsgd", learning_rate=0.01)
+    return config
+
+
+def build(name: str, workload: workloads.Workload, rngs: nnx.Rngs) -> nnx.Module:
+    if name == "resnet50":
+        return jaxdec.models.ResNet(workload.shape, 1000, dtype="bfloat16", rngs=rngs)
+    if name == "resnet18":
+        return usual_jaxdec.resnet(rngs, for_cifar=True)
+    if (x := workload.sizes) is None:
+        return usual_jaxdec.MODELS[name](rngs)
+    sizes = x.vocabulary, x.layers, x.heads, x.width, x.mlp
+    return jaxdec.models.Transformer(2 * workload.shape, *sizes, dtype="bfloat16", rngs=rngs)
+
+
+def task(config: ConfigDict) -> jaxdec.Task:
+    workload = workloads.get(name := config.workload, config.small)
+    train, loss = workloads.examples(name, workload, STEPS_OF_DATA), jaxdec.make_loss()
+
+    def of_pixels(model: Any, batch: Any, key: jax.Array, train: bool) -> Any:
+        return loss(model, batch | {"inputs": batch["inputs"] / 64 - 2}, key, train)
+
+    special = {"resnet50": of_pixels, "wmt": jaxdec.make_loss(label_smoothing=0.1)}
+    return jaxdec.Task(
+        lambda rngs: build(name, workload, rngs), special.get(name, loss), train=train
+    )
+
+
+def sweep(add: Callable[..., None]) -> None:
+    for graph, rate in SWEEP:
+        add(**{"topology.name": graph, "algorithm.learning_rate": rate})
