@@ -179,6 +179,10 @@ class WorkdirBusyError(ConfigError):
     """Another job is writing to the workdir. The same command works once that has ended."""
 
 
+class DeviceMemoryError(ConfigError):
+    """A run needs more memory than a device has."""
+
+
 class DataError(ValueError):
     """A dataset cannot be prepared or read."""
 

@@ -18,7 +18,7 @@ from jaxdec.config.settings import Settings
 from jaxdec.gossip import Gossip
 from jaxdec.topology import Topology
 from jaxdec.topology.core import most_exchanges
-from jaxdec.xla import compiler, cpu_effort, early_send, streams
+from jaxdec.xla import compiler, cpu_effort, determinism, early_send, streams
 
 
 def make_gossip(
@@ -205,7 +205,7 @@ def worker_options(settings: Settings, platform: str) -> compiler.Options | None
 
 def _deterministic(settings: Settings, platform: str) -> compiler.Options:
     """Returns the XLA options that `config.deterministic` needs on `platform`."""
-    return compiler.IF_DETERMINISTIC.get(platform, {}) if settings.deterministic else {}
+    return determinism.options(platform) if settings.deterministic else {}
 
 
 def max_exchanges(settings: Settings) -> int:

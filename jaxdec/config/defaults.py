@@ -134,8 +134,8 @@ FIELDS: dict[str, tuple[object, str]] = {
     ),
     "deterministic": (
         False,
-        "Use only deterministic GPU operations in training steps. They are slower, but a run on "
-        "GPUs needs them to resume or replay bitwise.",
+        "Use only deterministic GPU operations in training and evaluation. They are slower, but a "
+        "run on GPUs needs them to repeat, resume or replay bitwise.",
     ),
     "scale_float16_loss": (
         True,

@@ -23,6 +23,7 @@ from jaxdec.run.program import Program
 from jaxdec.run.tasks.assignments import ASSIGNED
 from jaxdec.run.tasks.objective import WEIGHT
 from jaxdec.workdir.state import NODE, TrainState
+from jaxdec.xla import determinism
 
 
 class NodeModel(NamedTuple):
@@ -135,7 +136,7 @@ def make_pure_gradient(program: Program) -> Callable[..., tuple[PyTree, PyTree, 
 def make_gradient_fn(program: Program) -> GradientFn:
     """Compiles `make_pure_gradient` for the devices of the model that it is given."""
     options = worker_options(program.settings, program.placement.platform)
-    compiled = jax.jit(make_pure_gradient(program), compiler_options=options)
+    compiled = determinism.jit(make_pure_gradient(program), compiler_options=options)
     # One copy of the frozen parameters for each sharding of a worker.
     frozen = functools.cache(lambda sharding: jax.device_put(program.model.frozen, sharding))
 

@@ -25,7 +25,7 @@ from jaxdec.run.run import Run
 from jaxdec.run.run_data import RunData
 from jaxdec.run.run_traffic import Traffic
 from jaxdec.workdir.state import AXES, TrainState
-from jaxdec.xla import donation, internals
+from jaxdec.xla import determinism, donation, internals
 from jaxdec.xla.per_node import SimulatedFunction
 from jaxdec.xla.shared_rounds import SharedRounds
 
@@ -92,7 +92,7 @@ def code_of(program: Program) -> Hashable:
     inputs = model.params, model.statistics, model.frozen, batch, np.int32(0)
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), inputs)
     try:
-        lowered = jax.jit(compute).lower(*shapes)
+        lowered = determinism.jit(compute).lower(*shapes)
     except Exception:  # In evaluation, the loss may need columns that only test batches have.
         return object()
     digest = hashlib.sha256(internals.program_key(lowered).encode()).digest()
@@ -352,11 +352,11 @@ def _bind_step(step: Callable[..., Any], frozen: PyTree, own: PyTree) -> Callabl
     return lambda state, batch, *, phase: step(state, batch, frozen, own, phase=phase)
 
 
-@jax.jit
+@determinism.jit
 def _stack(trees: Sequence[PyTree]) -> PyTree:
     return jax.tree.map(lambda *leaves: jnp.stack(leaves), *trees)
 
 
-@jax.jit
+@determinism.jit
 def _select(tree: PyTree, index: int) -> PyTree:
     return jax.tree.map(lambda x: x[index], tree)

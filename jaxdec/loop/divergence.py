@@ -14,6 +14,7 @@ from jaxdec.identity import traces
 from jaxdec.loop.reporting.metrics import MUST_BE_FINITE, failed_nodes, not_finite
 from jaxdec.run.program import Program
 from jaxdec.workdir.array_names import named_leaves
+from jaxdec.xla import determinism
 
 MAX_IN_A_ROW = 10  # A run ends when this many consecutive steps of one node have failed.
 
@@ -176,6 +177,6 @@ def _largest(x: Any) -> Any:
         return np.maximum(np.maximum.reduce(x, None, wide), -np.minimum.reduce(x, None, wide))
 
 
-@jax.jit
+@determinism.jit
 def _largest_on_device(x: jax.Array) -> jax.Array:
     return jnp.where(jnp.isnan(x).any(), jnp.nan, jnp.abs(x).max())

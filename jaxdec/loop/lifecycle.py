@@ -30,12 +30,14 @@ from jaxdec.loop.run_context import (
 from jaxdec.loop.store import Store
 from jaxdec.models.gpt import Gpt
 from jaxdec.models.transformer import Transformer
+from jaxdec.run import device_memory
 from jaxdec.run.optimizer import hierarchy, muon_run
 from jaxdec.run.processes import Processes
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.workdir import best, workdir
 from jaxdec.workdir.checkpoint import Checkpoints
+from jaxdec.xla import determinism
 
 # Accuracy suffers if Adam's second moment averages over fewer labels than this.
 FEW = 2000
@@ -63,16 +65,21 @@ def start_run(
         if not is_silenced():  # Counting the traffic may trace the optimizer.
             for line in _introduction(store.run, store.folder):
                 console.print(line, soft_wrap=True)
-        check_memory()
+        with device_memory.explaining_step(store.run.program):
+            check_memory()
 
-    with store.open(introduce) as is_finished:
+    with (
+        determinism.required(store.run.settings.deterministic),
+        device_memory.explaining_state(store.run.program),
+        store.open(introduce) as is_finished,
+    ):
         if is_finished:
             message = f"the run in {store.folder} has already finished; nothing to do"
             console.print(message, soft_wrap=True)
             yield None
             return
         introduce()
-        with _context(store, console) as context:
+        with _context(store, console) as context, device_memory.explaining_step(store.run.program):
             yield context
         store.records = context.log.history
         store.kept = None if context.callbacks is None else context.callbacks.best
@@ -238,9 +245,10 @@ def _context(store: Store, console: Console) -> Iterator[RunContext]:
             store.rewind_best(folder, _rewind(log, start, settings))
         if callbacks := run.task.callbacks:
             runner = CallbackRunner(callbacks, run.evaluator, folder, log, checkpoints.steps)
-            if store.source is not None:
-                runner.inherit_best(store.source.folder, start, store.read_best)
-            runner.rescore_best(store.read_best)
+            with device_memory.explaining_evaluation(run.evaluator):
+                if store.source is not None:
+                    runner.inherit_best(store.source.folder, start, store.read_best)
+                runner.rescore_best(store.read_best)
         yield RunContext(
             run,
             folder,

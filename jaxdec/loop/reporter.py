@@ -1,8 +1,9 @@
 """Logs, evaluates and checkpoints a run at the configured intervals, for any engine."""
 
+import contextlib
 import functools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -11,6 +12,7 @@ from jaxdec.config.settings import Settings
 from jaxdec.data.normalize import named_arrays
 from jaxdec.distributed import job_file
 from jaxdec.distributed.placement import to_host
+from jaxdec.errors import DeviceMemoryError
 from jaxdec.loop import tuning_checks
 from jaxdec.loop.data_order import DataOrder
 from jaxdec.loop.divergence import DivergenceTracker
@@ -19,6 +21,7 @@ from jaxdec.loop.reporting.throughput import BatchClock, WorkCounter
 from jaxdec.loop.results.running import RunningNodes
 from jaxdec.loop.run_context import RunContext
 from jaxdec.models.adapters.base import pick_leaves
+from jaxdec.run import device_memory
 from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.run_traffic import Traffic
 from jaxdec.workdir import array_names, recalibrated
@@ -135,7 +138,8 @@ class Reporter:
         bad_columns = functools.partial(_bad_columns, context, self.step)
         self.failures = DivergenceTracker(run.program, context.non_finite, bad_columns)
         self._started: Callable[[], dict[str, np.ndarray]] | None = None
-        tuning_checks.print_first_loss(context, self._evaluation)
+        with device_memory.explaining_evaluation(run.evaluator):
+            tuning_checks.print_first_loss(context, self._evaluation)
 
     def advance(self, steps: int = 1) -> None:
         """Counts completed steps, and works out whether to log, evaluate or save after the last."""
@@ -205,8 +209,21 @@ class Reporter:
         elif self.due.evaluates:
             self.failures.check_state(state, self.step)
         if self.due.evaluates:
-            self.evaluate(self.step, state, sent)
+            with self._saving_if_out_of_memory(
+                self.step, lambda: self.save(self.step, state, self.window.entries())
+            ):
+                self.evaluate(self.step, state, sent)
             self.run_callbacks(self.step, state)
+
+    @contextlib.contextmanager
+    def _saving_if_out_of_memory(self, step: int, save: Callable[[], None]) -> Iterator[None]:
+        """Keeps the steps before an evaluation. A process of several cannot save alone."""
+        try:
+            yield
+        except DeviceMemoryError:
+            if self.saved != step and self._run.processes.count == 1:
+                save()
+            raise
 
     def catch_up(self, sent: float) -> None:
         """Runs an evaluation that was missed because the run was interrupted.
@@ -270,22 +287,25 @@ class Reporter:
 
     def start_evaluation(self, state: TrainState) -> None:
         """Starts to evaluate the current state. The next call of `evaluate` takes the result."""
-        self._started = self._evaluation.start(
-            *state.evaluated, self.step, self._run.program.node_weights(state)
-        )
+        weights = self._run.program.node_weights(state)
+        with device_memory.explaining_evaluation(self._run.evaluator):
+            self._started = self._evaluation.start(*state.evaluated, self.step, weights)
 
     def evaluate(self, step: int, state: TrainState, sent: float) -> None:
         """Evaluates `state`, and logs the metrics with `sent`, the bytes sent per node so far.
 
         At the last step, it also computes the task's expensive final metrics, such as BLEU.
         """
-        if self._started is None:
-            scores = self._evaluation(*state.evaluated, step, self._run.program.node_weights(state))
-        else:
-            scores = self._started()
-            self._started = None
+        started, self._started = self._started, None
+        with device_memory.explaining_evaluation(self._run.evaluator):
+            if started is None:
+                weights = self._run.program.node_weights(state)
+                scores = self._evaluation(*state.evaluated, step, weights)
+            else:
+                scores = started()
         if step == self._run.settings.steps:
-            scores |= self._run.evaluator.final_scores(self._evaluation, state)
+            with device_memory.explaining_function("scores"):
+                scores |= self._run.evaluator.final_scores(self._evaluation, state)
         if not self._run.settings.traits.is_one_program:  # Its processes may save separately.
             self._save_statistics(step, state)
         sent += self.context.bytes_offset

@@ -18,7 +18,7 @@ from jaxdec.loop.resuming import frozen, restore
 from jaxdec.migration import arrays as array_migration
 from jaxdec.migration import corrections
 from jaxdec.migration import runs as migration
-from jaxdec.run import loss_weights
+from jaxdec.run import device_memory, loss_weights
 from jaxdec.run.run import Run
 from jaxdec.workdir import best, lock, stored, workdir
 from jaxdec.workdir.checkpoint import (
@@ -30,6 +30,7 @@ from jaxdec.workdir.checkpoint import (
 )
 from jaxdec.workdir.state import TrainState
 from jaxdec.workdir.stored import Saved
+from jaxdec.xla import determinism
 
 Note = Callable[[str], None]
 
@@ -229,7 +230,11 @@ class Store:
 
     def result(self) -> Result:
         """Returns the result of the finished run."""
-        return with_best(self._collect(), self.read_best(self.folder))
+        with (
+            determinism.required(self.run.settings.deterministic),
+            device_memory.explaining_state(self.run.program),
+        ):
+            return with_best(self._collect(), self.read_best(self.folder))
 
     def agreed(self, records: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Returns the run's logged metrics, given those that this process has read."""

@@ -23,7 +23,7 @@ from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.run.run_data import RunData
 from jaxdec.run.shares import Shares, fastest_counts
-from jaxdec.xla import footprint
+from jaxdec.xla import determinism, footprint
 
 MEASURED = "measured"
 # A change is only made or advised if it brings a step to this fraction of its time.
@@ -99,7 +99,7 @@ def chosen_counts(seconds: np.ndarray, accumulate: int) -> np.ndarray:
 
 def microbatch_seconds(program: Program, run_data: RunData) -> np.ndarray:
     """Times one microbatch on each device of this process. The time is ∞ if it does not fit."""
-    model, gradient = program.model, jax.jit(make_gradient(program.objective))
+    model, gradient = program.model, determinism.jit(make_gradient(program.objective))
     batch = run_data.node_batches(program.own_nodes[:1], 1)[0]
     microbatch = jax.tree.map(lambda x: x[0, :: program.settings.accumulate], batch)
     frozen = program.objective.at_step(model.frozen, jnp.int32(0))

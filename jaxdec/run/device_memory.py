@@ -1,9 +1,10 @@
-"""Compares the memory that the compiler plans for a training step with that of the device."""
+"""Checks that a training step fits on its device, and gives a remedy whenever memory runs out."""
 
 import contextlib
 import copy
 import math
 import os
+import re
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
@@ -17,14 +18,15 @@ from jaxdec.config import factories
 from jaxdec.console import if_slow, screen
 from jaxdec.data.chats import conversations
 from jaxdec.distributed import engine_table, hosts
-from jaxdec.errors import ConfigError, warn
+from jaxdec.errors import ConfigError, DeviceMemoryError, warn
 from jaxdec.gossip import references
 from jaxdec.run import peer_step, precision
+from jaxdec.run.evaluator import Evaluator
 from jaxdec.run.gradient import make_gradient
 from jaxdec.run.program import Program, weight_bytes
 from jaxdec.run.run import Run
 from jaxdec.workdir.state import state_shapes
-from jaxdec.xla import cache, internals
+from jaxdec.xla import cache, determinism, internals
 from jaxdec.xla.dispatch import PhasedJit
 from jaxdec.xla.footprint import buffers, peak
 from jaxdec.xla.per_node import SimulatedFunction
@@ -36,12 +38,20 @@ _DEPRECATED_FRACTION = "XLA_PYTHON_CLIENT_MEM_FRACTION"
 DEFAULT_GPU_FRACTION, MAX_GPU_FRACTION = 0.75, 0.9
 _SHORTEST_ROW = 256
 _TINY = 2**-12  # A share of the memory so small that no ordinary step would exceed the rest.
+# The words of XLA's allocators for CPUs, GPUs and TPUs, of CUDA, and of cuDNN and cuBLAS.
+_OUT_OF_MEMORY = re.compile(r"(?i)out.of.memory|Attempting to (allocate|reserve)|_ALLOC_FAILED")
 
 
 def limit() -> int | None:
     """Returns the bytes that a step can rely on, or None if the device has no limit, like a CPU."""
     card = _card_beyond_pool()
     return int(DEFAULT_GPU_FRACTION * card) if card else _stats().get("bytes_limit")
+
+
+def divide(processes: int) -> None:
+    """Makes this process take its part of JAX's share of each GPU. Call it before JAX uses one."""
+    variable = _DEPRECATED_FRACTION if os.getenv(_DEPRECATED_FRACTION) else FRACTION
+    os.environ[variable] = f"{_fraction() / processes:.4g}"
 
 
 def _stats() -> dict[str, int]:
@@ -62,12 +72,126 @@ def room_for(tree: Any) -> contextlib.AbstractContextManager[Any]:
     return contextlib.nullcontext() if has_room else jax.default_device(host_device())
 
 
-def step_bytes(program: Program) -> int:
+@contextlib.contextmanager
+def _explained(activity: str, remedy: Callable[[], str]) -> Iterator[None]:
+    """Raises a `DeviceMemoryError` if the memory runs out. The innermost block names the remedy.
+
+    JAX reports a failed allocation only when a result is read, which the block must do.
+    """
+    try:
+        yield
+    except Exception as error:
+        cause = error.__cause__ if type(error) is Exception else error  # Orbax wraps errors so.
+        if not (
+            isinstance(cause, jax.errors.JaxRuntimeError) and _OUT_OF_MEMORY.search(str(cause))
+        ):
+            raise
+        size = re.search(r"allocat\w+ ([\d.]+ ?(?:[KMGT]i?B?|bytes))", str(cause))
+        asked = f", when it needed another {size[1]}" if size else ""
+        may_grow = jax.default_backend() == "gpu" and _fraction() < MAX_GPU_FRACTION
+        more = f"; if little is missing, set {_larger_fraction()}" * may_grow
+        raise DeviceMemoryError(
+            f"the device ran out of memory {activity}{asked}; {remedy()}{more}"
+        ) from error
+
+
+@contextlib.contextmanager
+def explaining_model() -> Iterator[None]:
+    """Explains a lack of memory while a model is built or read."""
+    with _explained("for the model", lambda: "shard it with mesh.model, or use a smaller one"):
+        yield
+
+
+def explaining_state(program: Program) -> contextlib.AbstractContextManager[None]:
+    """Explains a lack of memory while the nodes' state is created, restored or collected."""
+    return _explained(
+        f"for the models and optimizer states of nodes={program.settings.nodes}",
+        lambda: f"{_for_copies(program)}, and delete the arrays of earlier runs",
+    )
+
+
+def explaining_step(program: Program) -> contextlib.AbstractContextManager[None]:
+    """Explains a lack of memory while steps are compiled or taken."""
+    settings = program.settings
+    return _explained(
+        f"in training with batch_size={settings.batch_size} and accumulate={settings.accumulate}",
+        lambda: _for_step(program),
+    )
+
+
+def explaining_evaluation(evaluator: Evaluator) -> contextlib.AbstractContextManager[None]:
+    """Explains a lack of memory while models are evaluated."""
+
+    def remedy() -> str:
+        dataset = evaluator.data.dataset
+        if any(isinstance(x, list) for x in dataset.test_sets.values()):  # They are not resized.
+            return "let test yield smaller batches"
+        if not (dataset.test_sets or dataset.own_test_sets) or evaluator.rows == 1:
+            return _for_copies(evaluator.program)
+        return f"repeat the run with a smaller eval_batch than {evaluator.rows}"
+
+    return _explained("in an evaluation", remedy)
+
+
+def explaining_function(field: str) -> contextlib.AbstractContextManager[None]:
+    """Explains a lack of memory in the functions that the user has passed as `field`."""
+    return _explained(f"in {field}", lambda: "apply the model to fewer examples at a time there")
+
+
+def _for_copies(program: Program, *first: str) -> str:
+    """Returns a remedy with the changes `first`, and those that save copies of the model."""
+    settings, remedies = program.settings, [*first, *["fewer nodes"] * _shares_device(program)]
+    if settings.has_references and (count := references.plan(program.topology).slots) > 1:
+        remedies.append(
+            f"a graph with fewer than {count} neighbours (each costs a copy of the model)"
+        )
+    remedies += ["gossip_momentum=None"] * (settings.gossip_momentum is not None)
+    if engine_table.Feature.SHARDED_MODEL in settings.traits.features:
+        remedies.append("mesh.model to shard the model")
+    return f"try {', '.join([*remedies, 'or ' * bool(remedies)])}a smaller model"
+
+
+def _for_step(program: Program) -> str:
+    """Returns the remedy for a step that does not fit."""
+    settings, is_shared = program.settings, _shares_device(program)
+    if program.origin is not None:
+        return (
+            f"try the model's remat=True, dtype={_half_dtype(program)!r} and quantize='nf4', a "
+            f"larger accumulate, {'fewer nodes, ' * is_shared}or shorter rows, which cut the end "
+            "off longer conversations"
+        )
+    remedies = ["a larger accumulate", "a smaller batch_size"]
+    remedies += ["vmapped=False"] * (is_shared and settings.vmapped is not False)
+    if settings.model_name in ("gpt", "transformer"):
+        remedies += ["config.model.remat=True"] * (not settings.config.model.remat)
+    return _for_copies(program, *remedies)
+
+
+def _fraction() -> float:
+    return float(os.getenv(FRACTION) or os.getenv(_DEPRECATED_FRACTION) or DEFAULT_GPU_FRACTION)
+
+
+def _larger_fraction() -> str:
+    # JAX refuses to start with both variables.
+    instead = f", instead of {_DEPRECATED_FRACTION}" * bool(os.getenv(_DEPRECATED_FRACTION))
+    return f"{FRACTION}={MAX_GPU_FRACTION} in the environment{instead}"
+
+
+def step_bytes(program: Program) -> float:
     """Returns the bytes on each device for a step of `program`, whose weights may be shapes.
 
     If the engine's step is several programs, the figure is that of a node's gradient and optimizer
-    state, divided evenly over the node's devices.
+    state, divided evenly over the node's devices. It is infinite if the compiler runs out of memory
+    itself, as it may when it times kernels on real arrays.
     """
+    try:
+        with explaining_step(program):
+            return _planned_bytes(program)
+    except DeviceMemoryError:
+        return math.inf
+
+
+def _planned_bytes(program: Program) -> int:
     settings, model = program.settings, program.model
     if settings.traits.is_one_program:
         return largest_step_bytes(program, program.phases[:1])
@@ -77,7 +201,7 @@ def step_bytes(program: Program) -> int:
     longest = program.abstract_batch(program.batch_shapes - 1)
     batch = jax.tree.map(lambda x: x.update(shape=x.shape[1:], sharding=None), longest)
     arrays = jax.eval_shape(lambda *x: x, model.params, model.statistics, model.frozen)
-    gradient = jax.jit(make_gradient(program.objective, accumulate=settings.accumulate))
+    gradient = determinism.jit(make_gradient(program.objective, accumulate=settings.accumulate))
     with report_compilation():
         compiled = gradient.lower(*arrays, batch, jax.random.key(0)).compile()
     # Asynchronous workers keep the optimizer state in host memory.
@@ -137,7 +261,7 @@ def weights_fit(program: Program) -> bool:
     return size / program.model_shards <= (_card_beyond_pool() or limit() or math.inf)
 
 
-def _may_fit_beyond_limit(program: Program, size: int) -> bool:
+def _may_fit_beyond_limit(program: Program, size: float) -> bool:
     """Returns whether a step may fit once the pool grows. Its temporaries are a single block."""
     if size > _card_beyond_pool():
         return False
@@ -152,9 +276,12 @@ def _may_fit_beyond_limit(program: Program, size: int) -> bool:
 
 
 def check(
-    program: Program, outline: Callable[[ConfigDict], Run] | None = None, *, size: int | None = None
+    program: Program,
+    outline: Callable[[ConfigDict], Run] | None = None,
+    *,
+    size: float | None = None,
 ) -> None:
-    """Raises a `ConfigError` if a step of `program` does not fit on its device, or warns if unsure.
+    """Raises a `DeviceMemoryError` if a step does not fit on its device, or warns if unsure.
 
     Args:
       program: A run on devices that have a `limit`.
@@ -165,41 +292,21 @@ def check(
     available, size = limit(), size or step_bytes(program)
     if available is None or size <= available:
         return
-    fraction = float(os.getenv(FRACTION) or os.getenv(_DEPRECATED_FRACTION) or DEFAULT_GPU_FRACTION)
-    is_tpu = jax.default_backend() == "tpu"
+    fraction, variable, is_tpu = _fraction(), _larger_fraction(), jax.default_backend() == "tpu"
     most = available if is_tpu else available * max(1, MAX_GPU_FRACTION / fraction)
     problem = f"a step needs {_gb(size)} on each device, but JAX may use {_gb(available)}"
+    if math.isinf(size):
+        problem = f"compiling a step takes more than the {_gb(available)} that JAX may use"
     problem += "" if is_tpu else f", which is {100 * fraction:.0f} % of its memory"
-    variable = f"{FRACTION}={MAX_GPU_FRACTION} in the environment"
-    if os.getenv(_DEPRECATED_FRACTION):  # JAX refuses to start with both.
-        variable += f", instead of {_DEPRECATED_FRACTION}"
     if _may_fit_beyond_limit(program, size):
         remedy = f"set {variable}" if size <= most else "try a larger accumulate or mesh.model"
         warn(f"{problem}, and the rest only in pieces; if the memory runs out, {remedy}")
         return
     if size <= most:
-        raise ConfigError(f"{problem}; set {variable}")
-    if program.origin is None:
-        settings, remedies = program.settings, ["a larger accumulate", "a smaller batch_size"]
-        if _shares_device(program):
-            remedies += ["fewer nodes", *["vmapped=False"] * (settings.vmapped is not False)]
-        if settings.has_references and (count := references.plan(program.topology).slots) > 1:
-            remedies.append(
-                f"a graph with fewer than {count} neighbours (each costs a copy of the model)"
-            )
-        remedies += ["gossip_momentum=None"] * (settings.gossip_momentum is not None)
-        if settings.model_name in ("gpt", "transformer"):
-            remedies += ["config.model.remat=True"] * (not settings.config.model.remat)
-        if engine_table.Feature.SHARDED_MODEL in settings.traits.features:
-            remedies.append("mesh.model to shard the model")
-        raise ConfigError(f"{problem}; try {', '.join(remedies)}, or a smaller model")
+        raise DeviceMemoryError(f"{problem}; set {variable}")
     # The processes of one program compile together, and might not agree on when to stop.
-    if outline is None or jax.process_count() > 1:
-        raise ConfigError(
-            f"{problem}; try the model's remat=True, dtype={_half_dtype(program)!r} and "
-            f"quantize='nf4', a larger accumulate, {'fewer nodes, ' * _shares_device(program)}or "
-            "shorter rows, which cut the end off longer conversations"
-        )
+    if program.origin is None or outline is None or jax.process_count() > 1:
+        raise DeviceMemoryError(f"{problem}; {_for_step(program)}")
     screen().print(f"{problem}; compiling other settings to find some that fit", soft_wrap=True)
     config, changes = program.settings.config.copy_and_resolve_references(), dict[str, Any]()
     for change in _savings(program):
@@ -217,8 +324,8 @@ def check(
             flags = " ".join(f"--config.{field}={value}" for field, value in changes.items())
             also = f" and {variable}" if size > available else ""
             cut = _cut(program.settings.config, config) if "data.context" in changes else ""
-            raise ConfigError(f"{problem}; it needs {_gb(size)} with {flags}{also}{cut}")
-    raise ConfigError(
+            raise DeviceMemoryError(f"{problem}; it needs {_gb(size)} with {flags}{also}{cut}")
+    raise DeviceMemoryError(
         f"{problem}, and no setting saves enough; use a smaller config.model.pretrained, or "
         "config.mesh.model to shard the model over several devices"
     )

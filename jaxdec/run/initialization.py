@@ -8,6 +8,7 @@ from jaxdec._typing import PyTree
 from jaxdec.distributed.placement import Placement
 from jaxdec.gossip import wire
 from jaxdec.models.pure import Pure
+from jaxdec.xla import determinism
 
 
 def params_initializer(model: Pure, placement: Placement, specs: PyTree) -> jax.stages.Wrapped:
@@ -19,7 +20,7 @@ def params_initializer(model: Pure, placement: Placement, specs: PyTree) -> jax.
         master_weights = jax.tree.map(wire.rounded, params)
         return nodes.stack(master_weights, placement.n)
 
-    return jax.jit(initialize, out_shardings=placement.shardings(specs))
+    return determinism.jit(initialize, out_shardings=placement.shardings(specs))
 
 
 def initializes_infinite(model: Pure, placement: Placement, specs: PyTree) -> bool:
@@ -29,11 +30,11 @@ def initializes_infinite(model: Pure, placement: Placement, specs: PyTree) -> bo
     def has_infinite() -> jax.Array:
         return jnp.array([jnp.isinf(x).any() for x in jax.tree.leaves(create())]).any()
 
-    return bool(jax.jit(has_infinite, out_shardings=placement.replicated)())
+    return bool(determinism.jit(has_infinite, out_shardings=placement.replicated)())
 
 
 def frozen_initializer(model: Pure, placement: Placement, specs: PyTree) -> jax.stages.Wrapped:
     """Returns a jitted function without arguments that creates the frozen parameters."""
     initialize = model.initialize
     assert initialize is not None
-    return jax.jit(lambda: initialize()[1], out_shardings=placement.shared(specs))
+    return determinism.jit(lambda: initialize()[1], out_shardings=placement.shared(specs))

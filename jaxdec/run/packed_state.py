@@ -20,6 +20,7 @@ from jaxdec.distributed.placement import Placement
 from jaxdec.gossip.packing import unravel
 from jaxdec.run.step import NodeStep
 from jaxdec.workdir.state import TrainState
+from jaxdec.xla import determinism
 from jaxdec.xla.dispatch import PhasedJit
 
 PASS = "packed_state"
@@ -110,7 +111,7 @@ class Packing:
     ):
         def for_all_nodes(method: Callable[..., Any]) -> Any:
             stacked = jax.vmap(method, in_axes=(None, 0), axis_size=placement.n)
-            return jax.jit(stacked, out_shardings=placement.stacked)
+            return determinism.jit(stacked, out_shardings=placement.stacked)
 
         split = _split_for_gpus if placement.platform == "gpu" else PackedLayout.split
 

@@ -22,10 +22,11 @@ from jaxdec import storage
 from jaxdec.config import trust
 from jaxdec.console import screen, silenced
 from jaxdec.distributed import signals
-from jaxdec.errors import ConfigError, TrainingInterruptedError
+from jaxdec.errors import ConfigError, DeviceMemoryError, TrainingInterruptedError
 from jaxdec.identity import own_modules
 from jaxdec.loop import batched
 from jaxdec.loop.run_context import keep_compiled
+from jaxdec.run import device_memory
 from jaxdec.run.memo import Memo
 from jaxdec.run.processes import JAX_PROCESSES
 from jaxdec.run.program import Program
@@ -93,7 +94,7 @@ def train(
     batches = [cloudpickle.dumps(alike) for alike in _grouped(requests, most)]
     # The workers stop when `running` is closed, which a kill of this process does too.
     until_closed, running = context.Pipe(duplex=False)
-    arguments = shares, trust.granted, lock.seen, until_closed
+    arguments = jobs, shares, trust.granted, lock.seen, until_closed
     with (
         signals.with_handler(signal.SIGTERM, lambda *_: running.close()),
         ProcessPoolExecutor(jobs, context, _start_job, arguments) as pool,
@@ -109,6 +110,8 @@ def train(
             if running.closed or isinstance(error, TrainingInterruptedError):
                 running.close()
                 raise TrainingInterruptedError(None) from error
+            if isinstance(error, DeviceMemoryError):
+                raise DeviceMemoryError(f"{error}; or lower --jobs={jobs}") from error
             raise
 
 
@@ -120,7 +123,10 @@ def _stop_after(pipe: Connection) -> None:
         time.sleep(0.5)
 
 
-def _start_job(shares: Any, trusted: set[str], leases: Any, until_closed: Connection) -> None:
+def _start_job(
+    jobs: int, shares: Any, trusted: set[str], leases: Any, until_closed: Connection
+) -> None:
+    device_memory.divide(jobs)
     threading.Thread(target=_stop_after, args=[until_closed], daemon=True).start()
     trust.granted.update(trusted)  # The home folder may not be writable.
     lock.seen.update(leases)

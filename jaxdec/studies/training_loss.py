@@ -17,11 +17,13 @@ from jaxdec import storage
 from jaxdec._arrays import weighted_mean
 from jaxdec._typing import PyTree
 from jaxdec.data import sources
+from jaxdec.run import device_memory
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.run.tasks.objective import REPORTED, WEIGHT
 from jaxdec.studies.outcome import TRAINING_LOSS
 from jaxdec.workdir import workdir
+from jaxdec.xla import determinism
 
 FILE = "training_loss.json"
 EXAMPLES, MAX_STEPS = 2048, 64  # The sample consists of the batches of the first steps.
@@ -47,7 +49,7 @@ def _scorer(program: Program) -> Callable[..., tuple[jax.Array, jax.Array]]:
 
         return jax.lax.map(of_microbatch, jax.tree.map(split, batch))
 
-    return jax.jit(score)
+    return determinism.jit(score)
 
 
 def compute(run: Run, mean: PyTree, folder: storage.Path | None) -> dict[str, float]:
@@ -58,8 +60,9 @@ def compute(run: Run, mean: PyTree, folder: storage.Path | None) -> dict[str, fl
     source = run.data.node_batches(run.data.own_nodes, steps)
     # Reading a few batches from arrays takes less time than starting threads for it.
     batches = (source[i] for i in range(steps)) if run.data.reads_table else sources.drawn(source)
-    shared = jax.device_put((mean, run.program.model.frozen, np.int32(settings.steps)))
-    scores = [np.array(score(*shared, x), float) for x in itertools.islice(batches, steps)]
+    with determinism.required(settings.deterministic), device_memory.explaining_step(run.program):
+        shared = jax.device_put((mean, run.program.model.frozen, np.int32(settings.steps)))
+        scores = [np.array(score(*shared, x), float) for x in itertools.islice(batches, steps)]
     for _, weights in scores:
         if settings.weight_nodes == "examples":
             weights *= np.repeat(run.program.count_examples(), settings.accumulate)

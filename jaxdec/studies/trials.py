@@ -197,7 +197,7 @@ def capacity(program: Program) -> int:
     devices = program.placement.n // program.placement.nodes_per_device
     # Runs that are stacked keep their initial states too.
     each = devices * device_memory.step_bytes(program) + tree_bytes(program.abstract_state())
-    return min(count, int((device_memory.limit() or 0) // each))
+    return min(count, int((device_memory.limit() or 0) / each))
 
 
 def _is_measured(program: Program) -> bool:

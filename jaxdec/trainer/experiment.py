@@ -14,7 +14,7 @@ from jaxdec.config.task import Task
 from jaxdec.data.shards import Shards
 from jaxdec.data.sources import UserData
 from jaxdec.identity.processes import built, config_for_workdir
-from jaxdec.run import loss_weights
+from jaxdec.run import device_memory, loss_weights
 from jaxdec.run.build import build
 from jaxdec.run.memo import Memo
 from jaxdec.run.optimizer.algorithm import Factory
@@ -24,6 +24,7 @@ from jaxdec.topology import changing
 from jaxdec.topology.labels import are_positions, in_order
 from jaxdec.trainer.epochs import steps_for
 from jaxdec.workdir.base_model import with_pinned_revision
+from jaxdec.xla import determinism
 
 
 @dataclasses.dataclass(frozen=True)
@@ -81,18 +82,19 @@ class Experiment:
 
         def make(fitted: ConfigDict, **options: Any) -> Run:
             fitted = with_pinned_revision(fitted, folder)
-            run = build(
-                with_overrides(fitted, lift=self.lift) if self.lift else fitted,
-                self.task,
-                self.optimizer,
-                outer=self.outer,
-                graphs=graphs,
-                labels=labels,
-                processes=processes,
-                template_run=template_run,
-                memo=memo if processes.count == 1 else None,
-                **options,
-            )
+            with determinism.required(fitted.deterministic), device_memory.explaining_model():
+                run = build(
+                    with_overrides(fitted, lift=self.lift) if self.lift else fitted,
+                    self.task,
+                    self.optimizer,
+                    outer=self.outer,
+                    graphs=graphs,
+                    labels=labels,
+                    processes=processes,
+                    template_run=template_run,
+                    memo=memo if processes.count == 1 else None,
+                    **options,
+                )
             if self.lift:  # The workdir stays that of the config.
                 run = dataclasses.replace(
                     run, config=frozen(with_overrides(run.config, lift=fitted.lift))

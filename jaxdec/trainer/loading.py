@@ -22,6 +22,7 @@ from jaxdec.models import builders, pretrained
 from jaxdec.models.adapters import flax_linen
 from jaxdec.models.pure import Pure, take_apart, with_master_weights
 from jaxdec.models.sharding import shard_locally
+from jaxdec.run import device_memory
 from jaxdec.run.build import build
 from jaxdec.workdir import array_names, base_model, best, recalibrated, stored
 from jaxdec.workdir.frozen_files import has_frozen, read_frozen
@@ -32,6 +33,7 @@ from jaxdec.xla import meshless
 
 
 @meshless.entry_point
+@device_memory.explaining_model()
 def load(workdir: storage.PathLike, model: Any = None, *, trust_code: bool = False) -> Result:
     """Loads the result of a run from a checkpoint in its workdir.
 

@@ -5,6 +5,7 @@ import gc
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
+import jax
 import numpy as np
 from ml_collections import ConfigDict
 
@@ -23,6 +24,7 @@ from jaxdec.loop.reporting.metrics import summary_table
 from jaxdec.loop.results.result import Result
 from jaxdec.loop.resuming import frozen, restore
 from jaxdec.loop.run_context import keeping_compiled
+from jaxdec.run import device_memory
 from jaxdec.run.optimizer.own_optimizer import Optimizer
 from jaxdec.run.processes import Processes
 from jaxdec.run.run import Run
@@ -30,7 +32,7 @@ from jaxdec.trainer import arguments
 from jaxdec.trainer.experiment import Experiment
 from jaxdec.workdir import lock, stored, workdir
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla import meshless
+from jaxdec.xla import determinism, meshless
 
 
 @meshless.entry_point
@@ -153,7 +155,8 @@ def fit(
       A `Result` with the mean model, each node's model, the history of all metrics and a summary.
 
     Raises:
-      ConfigError: An argument is invalid, or `workdir` holds a different run.
+      ConfigError: An argument is invalid, `workdir` holds a different run, or a device runs out of
+        memory.
       CheckpointError: A checkpoint cannot be written or read.
       TrainingDivergedError: A loss or gradient is not finite.
       TrainingInterruptedError: The process received SIGTERM. The same call resumes the run.
@@ -262,11 +265,13 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
     saved = restore.open_compatible(folder, named, config, like)
     saved.verify()
     sources, _ = restore.source_nodes(saved.nodes, run.program.placement.n, "mean")
-    state: TrainState = saved.restore(like, sources)
-    evaluation = run.evaluator.create()
-    scores = evaluation(
-        *state.evaluated, int(state.step), run.program.node_weights(state)
-    ) | run.evaluator.final_scores(evaluation, state)
+    with determinism.required(config.deterministic), device_memory.explaining_state(run.program):
+        state: TrainState = jax.block_until_ready(saved.restore(like, sources))
+        evaluation = run.evaluator.create()
+        with device_memory.explaining_evaluation(run.evaluator):
+            scores = evaluation(*state.evaluated, int(state.step), run.program.node_weights(state))
+        with device_memory.explaining_function("scores"):
+            scores |= run.evaluator.final_scores(evaluation, state)
     scores = {name: x for name, x in scores.items() if not isinstance(x, Lines)}
     return {"step": saved.step} | {name: np.asarray(v).tolist() for name, v in scores.items()}
 

@@ -13,7 +13,7 @@ import jax
 
 from jaxdec import errors
 from jaxdec._arrays import shape_and_dtype
-from jaxdec.xla import hlo, internals
+from jaxdec.xla import determinism, hlo, internals
 
 _ALIASED_RESULT = re.compile(r"\{(\d+)\}: \(\d+, \{")  # An entry of `input_output_alias`.
 
@@ -40,7 +40,7 @@ class CheckedJit:
         self._f, self._static = f, tuple(static_argnames)
         self._donates = (donate_argnums,) if isinstance(donate_argnums, int) else (*donate_argnums,)
         self._options: dict[str, Any] = options | {"static_argnames": self._static}
-        self._jit = jax.jit(f, donate_argnums=self._donates, **self._options)
+        self._jit = determinism.jit(f, donate_argnums=self._donates, **self._options)
         self._programs: dict[Any, Callable[..., Any]] = {}
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -50,6 +50,7 @@ class CheckedJit:
         leaves, structure = jax.tree.flatten((args, traced))
         shardings = (getattr(x, "sharding", None) for x in leaves)
         key = structure, *map(kwargs.get, self._static), *map(shape_and_dtype, leaves), *shardings
+        key += determinism.added()
         if (program := self._programs.get(key)) is None:
             program = self._programs[key] = self._safe_function(args, kwargs)
         return program(*args, **kwargs)
@@ -73,9 +74,9 @@ class CheckedJit:
             return self._f(*jax.tree.unflatten(structure, leaves), **kwargs)
 
         places = [i for i, is_donated in enumerate(donated) if is_donated]
-        program = jax.jit(flat, donate_argnums=places, **self._options)
+        program = determinism.jit(flat, donate_argnums=places, **self._options)
         if results_sharing_a_buffer(program.lower(*jax.tree.leaves(args), **kwargs).compile()):
-            return jax.jit(self._f, **self._options)
+            return determinism.jit(self._f, **self._options)
         return lambda *args, **kwargs: program(*jax.tree.leaves(args), **kwargs)
 
 

@@ -13,6 +13,7 @@ from jaxdec.engines import encoding
 from jaxdec.gossip import wire
 from jaxdec.gossip.packing import pack
 from jaxdec.run.optimizer import infinite_entries
+from jaxdec.xla import determinism
 
 
 @dataclasses.dataclass(frozen=True)
@@ -83,20 +84,20 @@ class PairwiseAverage:
 
     def _encoded(self, params: PyTree, exchange: Any) -> PyTree:
         if self.has_infinite:
-            params = jax.jit(infinite_entries.zeroed)(params)
+            params = determinism.jit(infinite_entries.zeroed)(params)
         return params if self.wire_dtype is None else self._message(params, exchange)
 
-    @functools.partial(jax.jit, static_argnums=0)
+    @functools.partial(determinism.jit, static_argnums=0)
     def _message(self, params: PyTree, exchange: jax.Array) -> PyTree:
         key = jax.random.fold_in(jax.random.key(self.seed), exchange)
         leaves, structure = jax.tree.flatten(params)
         return jax.tree.unflatten(structure, encoding.encode(self._format, enumerate(leaves), key))
 
-    @functools.partial(jax.jit, static_argnums=0)
+    @functools.partial(determinism.jit, static_argnums=0)
     def _decode(self, params: PyTree, message: PyTree) -> PyTree:
         return jax.tree.map(functools.partial(encoding.decode, self._format), params, message)
 
-    @functools.partial(jax.jit, static_argnums=0)
+    @functools.partial(determinism.jit, static_argnums=0)
     def _mix(self, params: PyTree, own: PyTree, other: PyTree) -> PyTree:
         delta = functools.partial(encoding.mixing_delta, self._format, [(0.5, 0.5)])
         return jax.tree.map(lambda x, *messages: x + delta(x, *messages), params, own, other)
@@ -117,15 +118,15 @@ class FlatAverage(PairwiseAverage):
     def message(self, params: PyTree, exchange: int | jax.Array) -> PyTree:
         return self._joined(params, _unsigned(exchange))
 
-    @functools.partial(jax.jit, static_argnums=0)
+    @functools.partial(determinism.jit, static_argnums=0)
     def mean(self, params: PyTree, own: PyTree, other: PyTree) -> PyTree:
         return super().mean(params, self._split(params, own), self._split(params, other))
 
-    @functools.partial(jax.jit, static_argnums=0)
+    @functools.partial(determinism.jit, static_argnums=0)
     def is_finite(self, params: PyTree, message: PyTree) -> jax.Array:
         return super().is_finite(params, self._split(params, message))
 
-    @functools.partial(jax.jit, static_argnums=0)
+    @functools.partial(determinism.jit, static_argnums=0)
     def _joined(self, params: PyTree, exchange: jax.Array) -> PyTree:
         return pack(self._encoded(params, exchange), buckets=1)[0]
 
@@ -141,7 +142,7 @@ def _unsigned(exchange: int | jax.Array) -> Any:
 PLAIN = PairwiseAverage()  # Sends models unchanged.
 
 
-@jax.jit
+@determinism.jit
 def midpoint(own: PyTree, other: PyTree) -> PyTree:
     """Returns the mean of this worker's parameters, `own`, and a neighbour's, `other`.
 
@@ -150,7 +151,7 @@ def midpoint(own: PyTree, other: PyTree) -> PyTree:
     return jax.tree.map(lambda x, y: (x + y) / 2, own, other)
 
 
-@jax.jit
+@determinism.jit
 def is_finite(tree: PyTree) -> jax.Array:
     """Returns whether a tree contains no NaN and no infinity."""
     return jnp.all(jnp.array([jnp.all(jnp.isfinite(leaf)) for leaf in jax.tree.leaves(tree)]))

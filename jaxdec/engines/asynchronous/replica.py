@@ -16,6 +16,7 @@ from jaxdec.engines.asynchronous.averaging import PLAIN, FlatAverage, PairwiseAv
 from jaxdec.engines.node import NodeModel
 from jaxdec.errors import NotFiniteError
 from jaxdec.models.adapters.base import pick_leaves, replace_leaves
+from jaxdec.xla import determinism
 
 # (gradient, optimizer state, parameters, step[, count]) → (parameters, optimizer state).
 Update = Callable[..., tuple[PyTree, PyTree]]
@@ -101,7 +102,7 @@ def averaged_part(params: PyTree, statistics: PyTree, shared: Collection[str]) -
     return (params, pick_leaves(statistics, shared)) if shared else params
 
 
-@jax.jit
+@determinism.jit
 def apply_average(params: PyTree, snapshot: PyTree, mean: PyTree) -> PyTree:
     """Applies a pairwise model average without losing gradient updates made in the meantime.
 
@@ -114,7 +115,7 @@ def apply_average(params: PyTree, snapshot: PyTree, mean: PyTree) -> PyTree:
     )
 
 
-@functools.partial(jax.jit, static_argnums=0)
+@functools.partial(determinism.jit, static_argnums=0)
 def _moved_by_mean(
     pairing: PairwiseAverage, params: PyTree, held: PyTree, sent: PyTree, other: PyTree
 ) -> PyTree:

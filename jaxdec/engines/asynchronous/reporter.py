@@ -220,7 +220,8 @@ class AsyncReporter(Reporter):
 
         If a callback stops the run or raises an exception, the models are saved in a checkpoint.
         """
-        state = self._evaluate_models(parts, step)
+        with self._saving_if_out_of_memory(step, lambda: self._save(parts, step)):
+            state = self._evaluate_models(parts, step)
         # Only this process has the run's metrics, so the others take no part.
         self.run_callbacks(step, state, lambda: self._save(parts, step), any_process=bool)
         self.stopped_at = step if self.is_stopped else None

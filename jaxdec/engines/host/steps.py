@@ -32,7 +32,7 @@ from jaxdec.gossip.packing import unravel
 from jaxdec.run.optimizer import infinite_entries
 from jaxdec.run.program import Program
 from jaxdec.run.step import shared_key
-from jaxdec.xla import donation
+from jaxdec.xla import determinism, donation
 
 
 def _delivered(settings: Settings, delta: PyTree = None) -> PrecomputedGossip:
@@ -42,7 +42,7 @@ def _delivered(settings: Settings, delta: PyTree = None) -> PrecomputedGossip:
 def _clipping(norm: float) -> Callable[[PyTree], PyTree]:
     """Returns a function that clips gradients by their global norm."""
     clip = optax.clip_by_global_norm(norm)
-    return jax.jit(lambda gradients: clip.update(gradients, optax.EmptyState())[0])
+    return determinism.jit(lambda gradients: clip.update(gradients, optax.EmptyState())[0])
 
 
 class GossipStepper:
@@ -80,7 +80,7 @@ class GossipStepper:
             unclipped = AlgorithmSettings(named.name, {**named.options, "clip_norm": float("inf")})
             settings = dataclasses.replace(program.settings, algorithm=unclipped)
             self._algorithm = dataclasses.replace(program.algorithm, settings=settings)
-        self._message = jax.jit(self._make_message, static_argnames=("number", "is_mean"))
+        self._message = determinism.jit(self._make_message, static_argnames=("number", "is_mean"))
         static = ("number", "weights", "is_mean")
         self._step = donation.CheckedJit(
             self._take_bucket, static_argnames=static, donate_argnums=1

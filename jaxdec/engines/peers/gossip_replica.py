@@ -19,6 +19,7 @@ from jaxdec.gossip import wire
 from jaxdec.peers.dense import chunks
 from jaxdec.peers.learner import Arrays
 from jaxdec.peers.plan import Plan
+from jaxdec.xla import determinism
 
 
 class GossipReplica(BaseLearner):
@@ -117,17 +118,17 @@ class GossipReplica(BaseLearner):
                 self._momenta[span.array].fill(0)
 
 
-@functools.partial(jax.jit, static_argnums=(0, 2))
+@functools.partial(determinism.jit, static_argnums=(0, 2))
 def _encode(form: encoding.Format, x: jax.Array, seed: int, round_: int, index: int) -> jax.Array:
     return encoding.encode(form, [(index, x)], jax.random.fold_in(jax.random.key(seed), round_))[0]
 
 
-@functools.partial(jax.jit, static_argnums=0)
+@functools.partial(determinism.jit, static_argnums=0)
 def _distance(form: encoding.Format, like: jax.Array, own: Any, theirs: Any) -> jax.Array:
     difference = encoding.decode(form, like, theirs) - encoding.decode(form, like, own)
     return jnp.sum(jnp.abs(difference) ** 2)
 
 
-@functools.partial(jax.jit, static_argnums=0)
+@functools.partial(determinism.jit, static_argnums=0)
 def _delta(form: encoding.Format, weight: float, like: jax.Array, *pair: Any) -> jax.Array:
     return weight * encoding.mixing_delta(form, [(1.0, 1.0)], like, *pair)

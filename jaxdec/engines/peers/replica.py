@@ -35,7 +35,7 @@ from jaxdec.run.program import Program
 from jaxdec.run.tasks.objective import WEIGHT
 from jaxdec.storage import as_checkpoint_error
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla import memory
+from jaxdec.xla import determinism, memory
 
 LARGE_BYTES = 10**8
 CUTS_SINCE = 4  # Runs that began with an earlier protocol exchange whole arrays, and use SHA-256.
@@ -393,7 +393,7 @@ def _in_file(arrays: Iterable[np.ndarray]) -> Arrays:
         return messages.read(file.name, [x._replace(is_finite=False) for x in specs])[1]
 
 
-@functools.partial(jax.jit, static_argnums=2)
+@functools.partial(determinism.jit, static_argnums=2)
 def _slice(x: jax.Array, start: int, size: int) -> jax.Array:
     return lax.dynamic_slice_in_dim(x.reshape(-1), start, size)
 
@@ -403,14 +403,14 @@ def _with_span(x: jax.Array, values: jax.Array, start: int) -> jax.Array:
     return flat.reshape(x.shape)
 
 
-@functools.partial(jax.jit, donate_argnums=0)
+@functools.partial(determinism.jit, donate_argnums=0)
 def _add_to_span(x: jax.Array, change: Any, start: int) -> jax.Array:
     if change.size == x.size:  # This needs no temporary array.
         return (x + change.reshape(x.shape)).astype(x.dtype)
     return _with_span(x, _slice(x, start, change.size) + change, start)
 
 
-@functools.partial(jax.jit, donate_argnums=0)
+@functools.partial(determinism.jit, donate_argnums=0)
 def _set_span(x: jax.Array, values: Any, start: int) -> jax.Array:
     old = _slice(x, start, values.size)
     return _with_span(x, jnp.where(jnp.isinf(old), old, values), start)

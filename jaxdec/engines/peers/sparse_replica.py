@@ -17,6 +17,7 @@ from jaxdec.peers.learner import Arrays
 from jaxdec.peers.records import MessageError
 from jaxdec.run.optimizer import infinite_entries
 from jaxdec.workdir.state import TrainState
+from jaxdec.xla import determinism
 
 
 class SparseReplica(BaseLearner):
@@ -114,13 +115,13 @@ class SparseReplica(BaseLearner):
             yield np.asarray(_decode(self._codec, like, rows, scale, shares))
 
 
-@functools.partial(jax.jit, static_argnums=0)
+@functools.partial(determinism.jit, static_argnums=0)
 def _encode(codec: SparseCodec, decay: float, unsent: Any, z: Any, x: jax.Array) -> Any:
     gradient = z - infinite_entries.zeroed(x)
     return *codec.encode(decay * unsent + gradient), gradient
 
 
-@functools.partial(jax.jit, static_argnums=0)
+@functools.partial(determinism.jit, static_argnums=0)
 def _decode(
     codec: SparseCodec, like: jax.Array, updates: jax.Array, scale: float, weights: Any
 ) -> Any:

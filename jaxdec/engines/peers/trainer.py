@@ -106,6 +106,9 @@ def _take_part(
     )
     stack.callback(replica.close)
     outputs = Outputs(context, replica, peer, stack)
+    if peer.own_hub is not None and start >= run.settings.steps:  # Only the evaluation is missing.
+        outputs.finish(start)
+        return context.throughput.summary(0.0) | {"bytes_sent_per_node_per_step": 0.0}
     plan = kinds.plan(run.settings, tuning.of_run(peer))
     is_restored = store.source is not None
     plan = dataclasses.replace(plan, has_changed_inner=terms.has_changed_inner(run.program, peer))

@@ -26,7 +26,7 @@ from jaxdec.run import execution
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla import donation, small_programs
+from jaxdec.xla import determinism, donation, small_programs
 
 _STEPS = 10  # A call takes at most this many steps, so that Ctrl-C acts promptly.
 
@@ -197,7 +197,7 @@ def _player(
     gradient, pairing = make_pure_gradient(program), build.pairwise_average(settings)
     update = build.make_update_fn(program, is_nested=True)
 
-    @jax.jit
+    @determinism.jit
     def applied(models: Any, batch: PyTree, frozen: PyTree, event: jax.Array) -> Any:
         (read, model), (worker, number, step, count) = models, event[:4]
         metrics, grads, statistics = gradient(*read, frozen, batch, worker, number)
@@ -246,7 +246,7 @@ def _player(
     return play, applied, (((one.params, one.statistics), one), program.model.frozen, event)
 
 
-@jax.jit
+@determinism.jit
 def _with_rows(state: TrainState, rows: jax.Array, owners: jax.Array) -> TrainState:
     """Copies some `rows` of the parameters and statistics, and the optimizer states of `owners`."""
     params, statistics = jax.tree.map(lambda x: x[rows], (state.params, state.statistics))

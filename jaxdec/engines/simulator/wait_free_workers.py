@@ -26,7 +26,7 @@ from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.run.step import shared_key
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla import internals
+from jaxdec.xla import determinism, internals
 from jaxdec.xla.jaxprs import is_collective, walk
 
 # (worker, its count of updates, the run's step) → whether each call of gossip sends.
@@ -41,7 +41,7 @@ def make(run: Run, start: TrainState, gradient: Callable[[], Gradient]) -> "Work
     one = jax.eval_shape(take, models, 0)
     calls = _calls_of(program, one.opt_state)
     mailboxes = [(_zeros(x.arrays, x.slots), np.zeros(x.slots, np.int32)) for x in calls]
-    applied = jax.jit(functools.partial(_applied, program, calls))
+    applied = determinism.jit(functools.partial(_applied, program, calls))
     others = program.model.frozen, *[jax.ShapeDtypeStruct((), np.int32)] * 3
     fits = n * tree_bytes(mailboxes) <= execution.MAX_TAPE_BYTES
     chosen = execution.choose(program, run.data, applied, (one, mailboxes), *others, may_loop=fits)
@@ -61,7 +61,7 @@ class OneByOne:
     ):
         self.calls, self._gradient = calls, gradient
         self._models = [take(models, i) for i in range(program.settings.nodes)]
-        self._update = jax.jit(functools.partial(_updated, program, calls))
+        self._update = determinism.jit(functools.partial(_updated, program, calls))
         self._messages = [{EMPTY: _zeros(call.arrays, 1)} for call in calls]
 
     def update(
@@ -146,7 +146,7 @@ class OnTape(tape.Tape):
 
 
 Workers = OneByOne | OnTape
-_copied = jax.jit(functools.partial(jax.tree.map, jnp.copy))
+_copied = determinism.jit(functools.partial(jax.tree.map, jnp.copy))
 
 
 def _zeros(arrays: list[Any], rows: int) -> list[np.ndarray]:
@@ -202,7 +202,7 @@ def _due(traced: jax.stages.Traced, n: int) -> _Due | None:
     if any(by_others) or part.effects:
         return None
     of_worker = core.jaxpr_as_fun(core.ClosedJaxpr(part, whole.consts))
-    of_all = jax.jit(jax.vmap(of_worker, (0, None, None)))
+    of_all = determinism.jit(jax.vmap(of_worker, (0, None, None)))
 
     @functools.lru_cache(maxsize=1024)
     def table(count: int, step: int) -> np.ndarray:

@@ -22,6 +22,7 @@ from jaxdec.loop.reporting.metrics import (
     read_records,
 )
 from jaxdec.models.sharding import shard_locally
+from jaxdec.run import device_memory
 from jaxdec.run.evaluator import Evaluator
 from jaxdec.workdir import array_names, best
 
@@ -116,9 +117,10 @@ class CallbackRunner:
         progress = Progress(step, history.values, model, nodes, history.reserved)
         progress.outdated_until, progress._watches = history.outdated_until, history.watches
         try:
-            for callback in self._callbacks:
-                if _is_true(callback(progress)):
-                    progress.stop()
+            with device_memory.explaining_function("callbacks"):
+                for callback in self._callbacks:
+                    if _is_true(callback(progress)):
+                        progress.stop()
         except BaseException:
             any_process(True)
             raise

@@ -23,6 +23,7 @@ from jaxdec.run.evaluation import own_tests, shared_tests
 from jaxdec.run.evaluation.eval_batches import row_count
 from jaxdec.run.evaluation.recalibration import recompute, unread_state
 from jaxdec.run.tasks.objective import REPORTED, WEIGHT, Objective
+from jaxdec.xla import determinism
 
 NodeMetrics = Literal["own", "mean", "none"]
 _Numbered = tuple[PyTree, np.uint32]  # A test batch and its index.
@@ -109,7 +110,7 @@ class Evaluation:
             lambda: lift(own_and_mean_scores, in_axes=(0, None, None, 0, None))
         )
         options = placement.compiler_options if placement.mesh is None else None
-        jit = functools.partial(jax.jit, compiler_options=options)
+        jit = functools.partial(determinism.jit, compiler_options=options)
         self._scores = jit(scores)
         self._recalibrate = lift(recalibrated, in_axes=(None, 0, None, 0))
 
@@ -117,7 +118,7 @@ class Evaluation:
             return jax.tree.map(lambda x: jax.lax.broadcast(x, (placement.n,)), statistics)
 
         self._for_each_node = placement.jit(for_each_node)
-        self._mean_statistics = placement.jit(stacking.mean)
+        self._mean_statistics = jit(stacking.mean, out_shardings=replicated)
 
         def mean(params: PyTree, statistics: PyTree, weights: Any) -> PyTree:
             return _mean_in_shares(placement, specs, params, statistics, weights, weights_state)

@@ -17,6 +17,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jaxdec._typing import PyTree
 from jaxdec.data.indexed import InOrder
 from jaxdec.distributed.placement import REPLICATED, Placement
+from jaxdec.xla import determinism
 
 _BYTES_PER_COLUMN = 128  # For its shape and dtype in JSON.
 
@@ -76,6 +77,6 @@ def _selector(shardings: tuple[NamedSharding, ...]) -> Any:
         wide = x if is_summable else x.astype(np.int32)
         return jnp.sum(jnp.where(is_chosen, wide, 0), axis=0, dtype=wide.dtype).astype(x.dtype)
 
-    return jax.jit(
+    return determinism.jit(
         lambda leaves, node: tuple(select(x, node) for x in leaves), out_shardings=shardings
     )

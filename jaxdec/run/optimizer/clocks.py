@@ -20,6 +20,7 @@ from jaxdec.gossip import Gossip
 from jaxdec.models.adapters.base import by_name, name_of
 from jaxdec.run.optimizer.algorithm import Algorithm, TracedOptimizer
 from jaxdec.workdir.state import TrainState, state_shapes
+from jaxdec.xla import determinism
 from jaxdec.xla.jaxprs import ancestors, free_inputs, outputs_of
 
 _COUNTER = re.compile(r"(|.*\.)(count|steps)(\..*)?")
@@ -59,7 +60,7 @@ def method_counters(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> set
     if settings.participation == 1 or not algorithm.has_method:
         return set()
 
-    @jax.jit
+    @determinism.jit
     def _learning_rate(count: Any) -> Any:
         return settings.schedule(count)
 

@@ -9,6 +9,7 @@ import numpy as np
 from jax.extend import core
 
 from jaxdec.run.optimizer.chosen_rounds import GossipCall, GossipCalls
+from jaxdec.xla import determinism
 from jaxdec.xla.jaxpr_edit import as_function
 from jaxdec.xla.jaxprs import (
     GATHERS,
@@ -65,7 +66,7 @@ class UpdateTraffic:
             sizes[:] = [(source, size) for source, size, _ in found]
             return [times for _, _, times in found]
 
-        counts = jax.jit(jax.vmap(count))(np.int32(steps)) if self.branches else count(None)
+        counts = determinism.jit(jax.vmap(count))(np.int32(steps)) if self.branches else count(None)
         sent: dict[_Source, np.ndarray] = collections.defaultdict(lambda: np.zeros(len(steps)))
         for (source, size), times in zip(sizes, counts, strict=True):
             sent[source] += size * np.asarray(times, float)
