@@ -253,12 +253,16 @@ def test_sharded_nodes_train_as_with_xla(name, placement):
 def test_a_mask_is_split_like_the_queries_outside_shard_map():
     """The host engine compiles a node's step in this way."""
     mesh = jaxdec.nodes.make_mesh(1, data=2)
-    rng = np.random.default_rng(0)
-    q, seen = jnp.asarray(rng.normal(size=(4, 8, 2, 8)), "float16"), rng.random((4, 8, 8)) < 0.5
+    q = jnp.asarray(np.random.default_rng(0).normal(size=(4, 8, 2, 8)), "float16")
+    positions = np.arange(8)[np.newaxis] % np.arange(2, 6)[:, np.newaxis]
+
+    def attend(flash, q, positions):
+        return attention.CausalAttention(0.0, flash)(q, q, q, None, positions)
+
     sharded = jax.device_put(q, jax.NamedSharding(mesh, jax.P("data")))
     with jax.set_mesh(mesh):
-        found = jax.jit(attention.attend_with_cudnn)(sharded, sharded, sharded, seen)
-    np.testing.assert_allclose(found, attention.attend(q, q, q, seen), atol=0.01)
+        found = jax.jit(functools.partial(attend, True))(sharded, positions)
+    np.testing.assert_allclose(found, attend(False, q, positions), atol=0.01)
 
 
 @pytest.mark.slow
