@@ -2,6 +2,7 @@
 
 import json
 import pathlib
+import secrets
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -85,6 +86,28 @@ def test_no_program_of_the_host_engine_may_vary():
     ranks = mpirun, "--allow-run-as-root", "--oversubscribe", "-n", "2"
     command = *ranks, sys.executable, "-m", deterministic_runs.__name__
     subprocess.run(command, check=True, timeout=runs.HANGS)
+
+
+@pytest.mark.gpu(only=True)
+@pytest.mark.skipif(jax.__version_info__ < (0, 11, 2), reason="it has one cache for all programs")
+def test_no_kernel_comes_from_earlier_autotuning():
+    """XLA is told to take each kernel from its caches, on the disk or in the process."""
+    x, w = np.ones((2, 4, 4, 8), "f"), np.ones((3, 3, 8, 8), "f")
+    tuned = {"xla_gpu_autotune_level": 2}
+    known = tuned | {"xla_gpu_require_complete_aot_autotune_results": True}
+
+    def compile_with(options):
+        def convolve(x, w):
+            layouts = "NHWC", "HWIO", "NHWC"
+            return jax.lax.conv_general_dilated(x, w, (1, 1), "SAME", dimension_numbers=layouts)
+
+        convolve.__name__ += secrets.token_hex()  # JAX's cache must not hold the whole program.
+        determinism.jit(convolve, options).lower(x, w).compile()
+
+    compile_with(tuned)
+    compile_with(known)
+    with determinism.required(True), pytest.raises(jax.errors.JaxRuntimeError, match="No cached"):
+        compile_with(known)
 
 
 @pytest.mark.gpu("cnn", only=True)
