@@ -10,7 +10,7 @@ from jaxdec import storage
 from jaxdec.distributed import engine_table, script
 from jaxdec.distributed.world import World
 from jaxdec.loop.store import Store
-from jaxdec.run import balance
+from jaxdec.run import balance, device_memory
 from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.run import Run
 
@@ -57,4 +57,6 @@ def train(run: Run, folder: storage.Path | None) -> Store:
         from jaxdec.engines.asynchronous.trainer import train_run
     else:
         from jaxdec.engines.peers.trainer import train_run
-    return train_run(balance.with_measured_shares(run), folder)
+    with device_memory.explaining_step(run.program):
+        run = balance.with_measured_shares(run)
+    return train_run(run, folder)

@@ -6,7 +6,6 @@ It prints their results as JSON. Without arguments, it is a rank of the host eng
 import contextlib
 import hashlib
 import json
-import os
 import sys
 
 import jax
@@ -17,8 +16,8 @@ from flax import nnx
 
 import jaxdec
 from tests.support.card import Card
+from tests.support.gpus import IS_EMULATED
 
-IS_EMULATED = "EMU_HOSTS" in os.environ  # Its kernels are slow.
 RNG = np.random.default_rng(0)
 
 

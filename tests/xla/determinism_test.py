@@ -14,7 +14,7 @@ import pytest
 import jaxdec
 from jaxdec.xla import determinism
 from tests.programs import deterministic_runs
-from tests.programs.deterministic_runs import IS_EMULATED, small_run
+from tests.programs.deterministic_runs import small_run
 from tests.support import gpus, runs
 from tests.support.card import Card
 
@@ -111,7 +111,7 @@ def test_no_kernel_comes_from_earlier_autotuning():
 
 
 @pytest.mark.gpu("cnn", only=True)
-@pytest.mark.gpu("gpt", only=True, long=IS_EMULATED)
+@pytest.mark.gpu("gpt", only=True, long=gpus.IS_EMULATED)
 @pytest.mark.usefixtures("default_precision")
 @pytest.mark.parametrize("model", ["cnn", "gpt"])
 def test_processes_agree_bitwise_whatever_they_did_before(model, tmp_path):
@@ -124,7 +124,8 @@ def test_processes_agree_bitwise_whatever_they_did_before(model, tmp_path):
         )
         return json.loads(output.partition("\nresult:")[2].splitlines()[0])
 
-    histories = ["fresh", "resumed"] + ["after_usual"] * (not IS_EMULATED)  # It has no autotuning.
+    # An emulated GPU does not autotune.
+    histories = ["fresh", "resumed"] + ["after_usual"] * (not gpus.IS_EMULATED)
     with ThreadPoolExecutor() as threads:
         found = dict(zip(histories, threads.map(results, histories), strict=True))
     fresh = found["fresh"]
