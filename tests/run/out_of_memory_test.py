@@ -81,14 +81,17 @@ def test_a_comparison_keeps_all_its_runs(tmp_path):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (dict(test=iter([X])), "in an evaluation.*let test yield smaller batches"),
+        (
+            dict(test=iter([np.ones((MEMORY, 1), "f")])),
+            "in an evaluation.*let test yield smaller batches",
+        ),
         (dict(scores=exhaust), "in scores, when it needed another 1024.00MiB; apply the model"),
         (dict(callbacks=[exhaust]), r"in callbacks.*set XLA_CLIENT_MEM_FRACTION=0\.9"),
     ],
     ids=["iterator", "scores", "callbacks"],
 )
 def test_the_remedy_suits_what_ran_out(options, message):
-    fails(message, *TASK, **options)
+    fails(message, TASK[0], loss_for(1024), **options)
 
 
 @pytest.mark.usefixtures("card")
