@@ -16,6 +16,7 @@ FRACTION = "XLA_PYTHON_CLIENT_MEM_FRACTION"
 _FRACTIONS = FRACTION, "XLA_CLIENT_MEM_FRACTION"
 MEMORY_VARIABLES = (*_FRACTIONS, "XLA_PYTHON_CLIENT_PREALLOCATE", "XLA_PYTHON_CLIENT_ALLOCATOR")
 DEFAULT_FRACTION = 0.75  # The part of a GPU's memory that JAX preallocates.
+_SHARERS = "JAXDEC_PROCESSES_PER_GPU"  # Child processes inherit it, as they do the fraction.
 # `jax.distributed.initialize` also sets both.
 _OPTIONS = "jax_cuda_visible_devices", "jax_rocm_visible_devices"
 # By "ROCm environment variables" in AMD's manual, each of these selects GPUs.
@@ -123,8 +124,14 @@ def _sharers(used: Sequence[View], own: View) -> int:
 
 
 def _divide_memory(sharers: int, unless: Sequence[str]) -> None:
+    os.environ[_SHARERS] = str(sharers)
     if sharers > 1 and not any(map(os.environ.get, unless)):
         os.environ[FRACTION] = f"{DEFAULT_FRACTION / sharers:.4g}"
+
+
+def processes_per_gpu() -> int:
+    """Returns the number of the job's processes that use this one's GPU, itself included."""
+    return int(os.environ.get(_SHARERS, 1))
 
 
 def rehearse_pod(used: Sequence[View], process: int) -> str | None:

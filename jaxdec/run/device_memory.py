@@ -17,7 +17,7 @@ from jaxdec._arrays import tree_bytes
 from jaxdec.config import factories
 from jaxdec.console import if_slow, screen
 from jaxdec.data.chats import conversations
-from jaxdec.distributed import engine_table, hosts
+from jaxdec.distributed import engine_table, gpus, hosts
 from jaxdec.errors import ConfigError, DeviceMemoryError, warn
 from jaxdec.gossip import references
 from jaxdec.run import peer_step, precision
@@ -88,7 +88,7 @@ def _explained(activity: str, remedy: Callable[[], str]) -> Iterator[None]:
             raise
         size = re.search(r"allocat\w+ ([\d.]+ ?(?:[KMGT]i?B?|bytes))", str(cause))
         asked = f", when it needed another {size[1]}" if size else ""
-        may_grow = jax.default_backend() == "gpu" and _fraction() < MAX_GPU_FRACTION
+        may_grow = jax.default_backend() == "gpu" and _fraction() < _largest_fraction()
         more = f"; if little is missing, set {_larger_fraction()}" * may_grow
         raise DeviceMemoryError(
             f"the device ran out of memory {activity}{asked}; {remedy()}{more}"
@@ -171,10 +171,14 @@ def _fraction() -> float:
     return float(os.getenv(FRACTION) or os.getenv(_DEPRECATED_FRACTION) or DEFAULT_GPU_FRACTION)
 
 
+def _largest_fraction() -> float:
+    return MAX_GPU_FRACTION / gpus.processes_per_gpu()
+
+
 def _larger_fraction() -> str:
     # JAX refuses to start with both variables.
     instead = f", instead of {_DEPRECATED_FRACTION}" * bool(os.getenv(_DEPRECATED_FRACTION))
-    return f"{FRACTION}={MAX_GPU_FRACTION} in the environment{instead}"
+    return f"{FRACTION}={_largest_fraction():.4g} in the environment{instead}"
 
 
 def step_bytes(program: Program) -> float:
@@ -293,7 +297,7 @@ def check(
     if available is None or size <= available:
         return
     fraction, variable, is_tpu = _fraction(), _larger_fraction(), jax.default_backend() == "tpu"
-    most = available if is_tpu else available * max(1, MAX_GPU_FRACTION / fraction)
+    most = available if is_tpu else available * max(1, _largest_fraction() / fraction)
     problem = f"a step needs {_gb(size)} on each device, but JAX may use {_gb(available)}"
     if math.isinf(size):
         problem = f"compiling a step takes more than the {_gb(available)} that JAX may use"

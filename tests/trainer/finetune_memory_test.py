@@ -16,6 +16,7 @@ from flax import nnx
 
 import jaxdec
 from configs import finetune
+from jaxdec.distributed import gpus
 from jaxdec.engines.peers import terms
 from jaxdec.errors import ConfigError
 from jaxdec.models import blocks, from_pretrained, publish
@@ -155,6 +156,15 @@ def test_fit_checks_its_memory_too(available, remedy, monkeypatch):
     train, options = {"inputs": TOKENS, "labels": TOKENS}, dict(nodes=1, batch_size=2, steps=1)
     with pytest.raises(ConfigError, match=f"a step needs 10 GB on each device, .*{remedy}"):
         jaxdec.fit(model, jaxdec.make_loss(), train=train, optimizer=optax.sgd(1.0), **options)
+
+
+def test_processes_on_one_gpu_are_not_advised_to_take_all_of_it(monkeypatch):
+    monkeypatch.setattr(device_memory, "limit", lambda: 375)
+    monkeypatch.setattr(device_memory, "step_bytes", lambda run: 400)
+    with mock.patch.dict("os.environ", clear=True):
+        gpus.rehearse_pod([gpus.View("a", ["0"])] * 2, 0)
+        with pytest.raises(ConfigError, match=r"set XLA_CLIENT_MEM_FRACTION=0\.45 "):
+            device_memory.check(None)
 
 
 def test_the_deprecated_variable_is_not_set_beside_the_new_one(monkeypatch):
