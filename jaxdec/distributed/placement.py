@@ -17,7 +17,7 @@ from jaxdec import nodes
 from jaxdec._arrays import default_device
 from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import is_key
-from jaxdec.xla import compiler
+from jaxdec.xla import compiler, determinism
 from jaxdec.xla.dispatch import PhasedJit
 
 REPLICATED = PartitionSpec()
@@ -76,7 +76,7 @@ class Placement:
         """Compiles a function of one model for all devices, with replicated results."""
         mesh = self.mesh
         if mesh is None:
-            return jax.jit(f)
+            return determinism.jit(f)
 
         @functools.wraps(f)
         def on_mesh(*args: PyTree) -> PyTree:
@@ -84,7 +84,7 @@ class Placement:
                 return f(*args)
 
         options = self.compiler_options
-        return jax.jit(on_mesh, out_shardings=self.replicated, compiler_options=options)
+        return determinism.jit(on_mesh, out_shardings=self.replicated, compiler_options=options)
 
     @property
     def device(self) -> jax.Device:

@@ -19,6 +19,7 @@ from jaxdec.models.adapters.base import Use
 from jaxdec.models.adapters.container import ContainerAdapter
 from jaxdec.models.adapters.flax_nnx import NnxAdapter
 from jaxdec.models.pure import Pure, take_apart
+from jaxdec.xla import determinism
 
 
 def is_builder(model: Any) -> bool:
@@ -85,7 +86,7 @@ def take_apart_lazily(
         return jax.tree.unflatten(jax.tree.structure(shapes), core.jaxpr_as_fun(jaxpr)())
 
     # `jax.jit` drops the initializers of the parameters, which these outputs do not need.
-    statistics, streams = jax.jit(lambda: evaluate()[1])()
+    statistics, streams = determinism.jit(lambda: evaluate()[1])()
     [pure] = traced
     adapter: Any = pure.adapter
     if (graph := _nnx_adapter(pure)) is not None:  # It still holds traced random streams.

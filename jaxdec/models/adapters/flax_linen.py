@@ -25,7 +25,7 @@ from jaxdec.models.adapters.base import (
     selects,
     trace_on_one_node,
 )
-from jaxdec.xla import internals
+from jaxdec.xla import determinism, internals
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -140,7 +140,7 @@ def initialize(
     _, (_, *reads_batch) = internals.dce_jaxpr(init.trace(key, shapes).jaxpr.jaxpr)
     if first_batch is not None and any(reads_batch):
         return init(key, first_batch())
-    return jax.jit(lambda key: init(key, jax.tree.map(jnp.zeros_like, shapes)))(key)
+    return determinism.jit(lambda key: init(key, jax.tree.map(jnp.zeros_like, shapes)))(key)
 
 
 def split(model: Any, trainable: Any, use: Use | None) -> tuple[LinenAdapter, ModelArrays]:

@@ -10,6 +10,7 @@ from flax import nnx
 
 from jaxdec.data.parallel_text.translation import BEGIN, END, PAD, Texts, Translation
 from jaxdec.models.transformer import Transformer
+from jaxdec.xla import determinism
 
 # (token [rows], position, cache) → logits [rows, classes], cache
 Step = Callable[[jax.Array, jax.Array, Any], tuple[jax.Array, Any]]
@@ -140,7 +141,7 @@ def searcher(model: Transformer, beam: int = 4, alpha: float = 0.6, extra: int =
     """
     graph, _ = nnx.split(model, nnx.Param)
 
-    @jax.jit
+    @determinism.jit
     def search(params: Any, source_BxS: jax.Array) -> tuple[jax.Array, jax.Array]:
         translator = nnx.merge(graph, params)
         translator.eval()
