@@ -25,6 +25,7 @@ from jaxdec.xla import (
     cudnn,
     device_order,
     in_place,
+    kernel_gradients,
     overlap,
     passes,
     per_device,
@@ -206,10 +207,16 @@ def on_shared_devices(
     def divided(axis: int, x: jax.Array) -> jax.Array:
         return jax.lax.with_sharding_constraint(x, NamedSharding(mesh, _axis_spec(axis, ("node",))))
 
+    def over_nodes(of_node: Callable[..., Any]) -> Callable[..., Any]:
+        if not at_once:
+            return functools.partial(jax.lax.map, of_node)
+        platform = mesh.devices.flat[0].platform
+        return kernel_gradients.with_batch_groups(jax.vmap(of_node), platform, disabled)
+
     def lifted(*args: Any, **static: Any) -> Any:
         per_node = bind_keywords(f, static, "node")
         with shared_devices.current_mesh(mesh):
-            results = per_device.call(per_node, args, in_axes, out_axes, mesh, vmapped=at_once)
+            results = per_device.call(per_node, args, in_axes, out_axes, mesh, over_nodes)
         return in_place.join_changes(*_map_prefix(divided, out_axes, results))
 
     return PhasedJit(lifted, donate_argnums, out_shardings, compiler_options, disabled)

@@ -13,7 +13,9 @@ from jaxdec.xla.jaxprs import first_unknown
 
 NAMES = (
     "cpu_rewrites",
+    "data_on_device",
     "hierarchical_gossip",
+    "kernel_gradients",
     "late_gather",
     "node_by_node",
     "overlap",

@@ -11,7 +11,6 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax import lax
 from jax.extend import core
 from jax.sharding import Mesh
 
@@ -27,12 +26,11 @@ def call(
     in_axes: Any,
     out_axes: Any,
     mesh: Mesh,
-    *,
-    vmapped: bool,
+    over_nodes: Callable[[Callable[..., Any]], Callable[..., Any]],
 ) -> Any:
     """Computes `jax.vmap(f, in_axes, out_axes, axis_name="node")(*args)` on a mesh.
 
-    `in_axes` holds 0 or None. Unless `vmapped`, a device's nodes take turns in the local stage.
+    `in_axes` holds 0 or None. `over_nodes` maps the local stage over a device's nodes.
     """
     leaves, structure = jax.tree.flatten(args)
     axes = leaf_axes(in_axes, args)
@@ -41,7 +39,7 @@ def call(
     of_one = jax.tree.unflatten(structure, map(_type_on_node, leaves, differs))
     closed, shapes = jax.make_jaxpr(f, axis_env=[(AXIS, n)], return_shape=True)(*of_one)
     halves = split(closed, differs, late=True)
-    values = _local_stage(halves, leaves, differs, n, mesh, vmapped)
+    values = _local_stage(halves, leaves, differs, n, mesh, over_nodes)
 
     def joint_stage(values: list[jax.Array], leaves: list[jax.Array]) -> Any:
         return evaluate(halves.together, shapes, values, leaves)
@@ -55,7 +53,7 @@ def _local_stage(
     differs: Sequence[bool],
     n: int,
     mesh: Mesh,
-    vmapped: bool,
+    over_nodes: Callable[[Callable[..., Any]], Callable[..., Any]],
 ) -> list[jax.Array]:
     """Returns the results of `halves.alone`, stacked over all nodes."""
     taken = [*itertools.compress(range(len(leaves)), halves.takes)]
@@ -68,7 +66,7 @@ def _local_stage(
             inputs = map((own | shared).get, taken)
             return core.jaxpr_as_fun(halves.alone)(*[node] * halves.indices, *inputs)
 
-        return jax.vmap(of_node)(stacked) if vmapped else lax.map(of_node, stacked)
+        return over_nodes(of_node)(stacked)
 
     rows = jax.P(AXIS)
     return jax.shard_map(

@@ -21,6 +21,7 @@ from jax import lax
 from jax.api_util import flatten_axes
 from jax.extend import core
 
+from jaxdec._arrays import default_device
 from jaxdec.xla import (
     compiler,
     cpu_effort,
@@ -29,6 +30,7 @@ from jaxdec.xla import (
     footprint,
     in_place,
     internals,
+    kernel_gradients,
     memory,
     passes,
 )
@@ -83,10 +85,10 @@ class SimulatedFunction(PhasedJit):
         )
 
         def lifted(*args: Any, **static: Any) -> Any:
-            per_node = bind_keywords(f, static, AXIS)
-            return in_place.join_changes(
-                *jax.vmap(per_node, in_axes, out_axes, axis_name=AXIS)(*args)
-            )
+            of_all = jax.vmap(bind_keywords(f, static, AXIS), in_axes, out_axes, axis_name=AXIS)
+            platform = default_device().platform
+            of_all = kernel_gradients.with_batch_groups(of_all, platform, disable_passes)
+            return in_place.join_changes(*of_all(*args))
 
         super().__init__(lifted, donate_argnums, None, compiler_options, disable_passes)
         self.vmapped = "node_by_node" in disable_passes or vmapped

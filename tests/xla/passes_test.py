@@ -99,7 +99,7 @@ def test_fsdp_sees_into_the_new_implementation_of_checkpoint(monkeypatch):
 
 def test_every_pass_is_tested_and_documented():
     elsewhere = {"hierarchical_gossip", "second_stream", "shared_executables", "step_loop"}
-    elsewhere.add("packed_state")
+    elsewhere |= {"packed_state", "data_on_device", "kernel_gradients"}
     assert {*RUNS, *elsewhere} == set(passes.NAMES)
     assert all(f"| `{name}` |" in (ROOT / "docs/passes.md").read_text() for name in passes.NAMES)
 
