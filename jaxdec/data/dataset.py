@@ -445,6 +445,16 @@ class NodeBatches:
         chosen = np.stack(self._chosen(first, count), axis=1)
         return self._source.take(chosen.reshape(-1, self._batch_size))
 
+    def draws(self, step: int, draw: Callable[..., np.ndarray] | None) -> np.ndarray:
+        """Returns the integers from which a device makes a step's batch. See `Resident`."""
+        _, chosen = in_whole(self._source, np.concatenate(self._chosen(step, 1)))
+        columns = [chosen[..., np.newaxis]]
+        if draw is not None:
+            columns.append(
+                np.array([draw(self._batch_size, self._rng(i, step)) for i in self._nodes])
+            )
+        return np.concatenate(columns, axis=-1, dtype=np.int32)
+
     def at(self, steps: np.ndarray, nodes: np.ndarray) -> Batch:
         """Returns a table's batch for each pair of a step and a position among its nodes."""
         blocks, within = np.divmod(steps, _BLOCK)
@@ -483,7 +493,10 @@ class NodeBatches:
         chosen = stream.take(first, self._batch_size)
         if getattr(self._source, "redraws", False):  # See `Indexed`.
             chosen = chosen + stream.passes(first, self._batch_size) * len(self._source)
-        return chosen, np.random.default_rng([self._seed, node, step, _AUGMENTATION])
+        return chosen, self._rng(node, step)
+
+    def _rng(self, node: int, step: int) -> np.random.Generator:
+        return np.random.default_rng([self._seed, node, step, _AUGMENTATION])
 
 
 class StepsPlan:

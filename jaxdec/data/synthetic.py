@@ -89,7 +89,7 @@ class _Images(ImageExamples):
     @property
     def pixels(self) -> _Pixels:
         """The same examples as uint8."""
-        pixels = _Pixels(self._images, self.groups)
+        pixels = _Pixels(self.images, self.groups)
         if hasattr(self, "as_test"):
             pixels.as_test = self.as_test.pixels
         return pixels

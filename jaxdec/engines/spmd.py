@@ -11,6 +11,7 @@ from jaxdec.loop.first_host_store import store_for
 from jaxdec.loop.lifecycle import start_run
 from jaxdec.loop.reporter import Reporter
 from jaxdec.loop.run_context import RunContext
+from jaxdec.loop.stepper import Stepper
 from jaxdec.loop.store import Store
 from jaxdec.run import device_memory
 from jaxdec.run.run import Run
@@ -39,7 +40,7 @@ def train(context: RunContext, loop: step_loop.StepLoop | None = None) -> dict[s
     """
     reporter = Reporter(context)
     reporter.catch_up(reporter.traffic.bytes_until(reporter.step))
-    group = lockstep.Lockstep([reporter], step_loop.SingleRun(context, loop))
+    group = lockstep.Lockstep([reporter], Stepper([context], loop=loop))
     reporter.prepare_evaluation(context.state)
     lockstep.train([group])
     if isinstance(ending := group.endings()[0], TrainingDivergedError):

@@ -3,8 +3,7 @@
 import copy
 import functools
 import hashlib
-import itertools
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
 import jax
@@ -16,7 +15,6 @@ from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.config.settings import Settings
 from jaxdec.loop import step_loop
-from jaxdec.loop.run_context import RunContext
 from jaxdec.run import device_memory, execution
 from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.optimizer.algorithm import Algorithm
@@ -99,7 +97,7 @@ def code_of(program: Program) -> Hashable:
     return digest, jax.tree.structure(inputs), objective.assigned, objective.has_infinite
 
 
-def _have_same_frozen(runs: Sequence[Run]) -> bool:
+def have_same_frozen(runs: Sequence[Run]) -> bool:
     """Returns whether all runs have the same values for their frozen (untrained) parameters.
 
     The values can differ if the runs initialized their models with different seeds.
@@ -108,12 +106,13 @@ def _have_same_frozen(runs: Sequence[Run]) -> bool:
     return all(x is first or (x == first).all() for first, *others in leaves for x in others)
 
 
-def _can_share_step(program: Program) -> bool:
-    """The shared step takes neither graphs and masses as data, nor a seed of more than 32 bits."""
+def can_share_step(program: Program) -> bool:
+    """Returns False for graphs or masses that are data, and for a seed of more than 32 bits."""
     return not program.dynamic_rounds and program.settings.seed < 2**32
 
 
-def _rate_and_seed(settings: Settings, rate: float) -> tuple[float, np.uint32]:
+def rate_and_seed(settings: Settings, rate: float) -> tuple[float, np.uint32]:
+    """Returns the last argument of the shared step."""
     return float(rate), np.uint32(settings.seed)
 
 
@@ -160,8 +159,8 @@ class SharedPrograms:
     def prepare(self, state: TrainState, rate: float) -> None:
         """Starts to compile for its own run, so that further runs can be built meanwhile."""
         run, program = self._run, self._run.program
-        if program.is_small and program.placement.platform == "cpu" and _can_share_step(program):
-            others = jax.device_put((program.model.frozen, _rate_and_seed(run.settings, rate)))
+        if program.is_small and program.placement.platform == "cpu" and can_share_step(program):
+            others = jax.device_put((program.model.frozen, rate_and_seed(run.settings, rate)))
             chosen = execution.choose(program, run.data, self.step_one, state, *others)
             if chosen.steps == "loop":
                 self.loop(chosen.rounds).prepare(state, *others)
@@ -173,12 +172,16 @@ class SharedPrograms:
         """Returns whether the device can run `step_all` for `count` runs like the given one."""
         if (available := device_memory.limit()) is None:
             return True
-        each = state, self._run.program.abstract_batch(), own
-        states, batches, owns = jax.eval_shape(_stack, [each] * max(count, self.width))
         available -= count * tree_bytes(state)  # The runs keep their initial states.
+        return self.stacked_bytes(count, state, frozen, own) <= available
+
+    def stacked_bytes(self, count: int, state: TrainState, frozen: PyTree, own: Any) -> int:
+        """Returns the memory that `step_all` takes for `count` runs like the given one."""
+        each = state, self._run.program.abstract_batch(), own
+        states, batches, owns = jax.eval_shape(stack, [each] * max(count, self.width))
         phases = set(self._run.program.phases[: self._run.settings.steps])
         size = functools.partial(self.step_all.peak_memory, states, batches, frozen, owns)
-        return all(size(phase=t) <= available for t in phases)
+        return max(size(phase=t) for t in phases)
 
     def evaluation(self, run: Run) -> Evaluation:
         """Returns an evaluator for the run's own test data.
@@ -189,7 +192,7 @@ class SharedPrograms:
         if run is self._run:
             return self._evaluation
         own = run.evaluator.create()
-        if run.program.recalibrate_batches or not _have_same_frozen([self._run, run]):
+        if run.program.recalibrate_batches or not have_same_frozen([self._run, run]):
             return own
         shared = copy.copy(self._evaluation)
         shared.test_sets = own.test_sets
@@ -211,152 +214,7 @@ class SharedPrograms:
         return self._run.evaluator.create()
 
 
-class BatchedRuns:
-    """The `lockstep.Stepper` of several runs with one compiled step.
-
-    For a small model, the step is vectorized over nodes and over runs with `jax.vmap`. For a model
-    so large that its nodes are computed one at a time, the runs also take turns. So do runs whose
-    frozen parameters or batch shapes differ, or that do not fit on the device at once. They still
-    share the compiled step. On a CPU, runs that suit a `StepLoop` take several steps at a time, and
-    share the cores.
-
-    Args:
-      contexts: Simulated runs with the same model structure, loss and topology, and their states.
-      rates: Each run's learning rate.
-      programs: The jitted functions that the runs share, or None if each compiles its own.
-    """
-
-    note = None
-
-    def __init__(
-        self,
-        contexts: Sequence[RunContext],
-        rates: Sequence[float],
-        programs: SharedPrograms | None,
-    ):
-        runs = [context.run for context in contexts]
-        self._states: Any = [context.state for context in contexts]
-        self._count = len(runs)
-        self._phases = runs[0].program.phases
-        self._step_all: Callable[..., Any] | None = None
-        self.loop: step_loop.StepLoop | None = None
-        self._choose_step(runs, rates, programs)
-        self._loaders = _loaders(contexts, self.loop)
-        self.next_count = step_loop.StepsPerCall(runs[0].settings, self.loop).next_count
-
-    def _choose_step(
-        self, runs: Sequence[Run], rates: Sequence[float], programs: SharedPrograms | None
-    ) -> None:
-        first, states = runs[0], self._states
-        choose = functools.partial(execution.choose, first.program, first.data)
-        if programs is None or not all(_can_share_step(run.program) for run in runs):
-            steps = [run.program.train_step() for run in runs]
-            self._steps: list[Callable[..., Any]] = list(steps)
-            self._others: list[Sequence[Any]] = [step.others(int(states[0].step)) for step in steps]
-            self.execution = choose(
-                steps[0].lifted, states[0], *self._others[0], may_loop=len(runs) == 1
-            )
-            if self.execution.steps == "loop":
-                self.loop = step_loop.StepLoop(
-                    steps[0].lifted, first.program, self.execution.rounds
-                )
-            return
-        is_shared = _have_same_frozen(runs)
-        frozen = [jax.device_put(x.program.model.frozen) for x in (runs[:1] if is_shared else runs)]
-        own = [_rate_and_seed(run.settings, rate) for run, rate in zip(runs, rates, strict=True)]
-        self._others = list(zip(itertools.cycle(frozen), jax.device_put(own)))
-        is_alone = max(len(runs), programs.width) == 1
-        may_loop = is_alone or first.program.placement.platform == "cpu"
-        may_loop &= all(run.data.reads_table for run in runs)
-        self.execution = choose(programs.step_one, states[0], *self._others[0], may_loop=may_loop)
-        if self.execution.steps == "loop":
-            self.loop = programs.loop(self.execution.rounds)
-        if (
-            is_shared
-            and not (is_alone or self.loop)
-            and all(run.program.batch_shapes == 1 for run in runs)
-            # Other generators draw different numbers under `vmap`.
-            and jax.random.key_impl(jax.random.key(0)) == "threefry2x32"
-            and self.execution.nodes == "vmap"
-            and programs.fits(len(runs), states[0], frozen[0], own[0])
-        ):
-            self._width = programs.width = max(len(runs), programs.width)
-            self._states = _stack(self._padded(states))
-            self._step_all = _bind_step(programs.step_all, frozen[0], _stack(self._padded(own)))
-        else:
-            self._steps = [_bind_step(programs.step_one, *others) for others in self._others]
-
-    def phase(self, step: int) -> Any:
-        return 0 if self.loop else self._phases[step % len(self._phases)]
-
-    def load(self, run: int, step: int, count: int) -> data.Batch:
-        return self._loaders[run](step, count)
-
-    def load_ahead(self, step: int, count: int) -> None:
-        """Does nothing, because the runs keep the cores busy."""
-
-    def put(self, batches: data.Batch) -> data.Batch:
-        return batches
-
-    def __call__(self, batches: Mapping[int, data.Batch], step: int) -> Any:
-        """Trains the runs in `batches`. The states of the others mean nothing from then on."""
-        phase = self.phase(step)
-        if self._step_all is not None:
-            # A run that has ended stays in the batch, which is cheaper than compiling another.
-            filler = next(iter(batches.values()))
-            filled = self._padded([batches.get(i, filler) for i in range(self._count)])
-            batch = jax.tree.map(lambda *leaves: np.stack(leaves), *filled)
-            self._states, stacked = self._step_all(self._states, batch, phase=phase)
-            return stacked
-        if self.loop:
-            calls = [(self._states[i], own, *self._others[i]) for i, own in batches.items()]
-            results = self.loop.of_runs(calls)
-        else:
-            results = [self._steps[i](self._states[i], x, phase=phase) for i, x in batches.items()]
-        metrics = {}
-        for i, result in zip(batches, results, strict=True):
-            self._states[i], metrics[i] = result
-        return metrics
-
-    def metrics(self, result: Any) -> Mapping[int, step_loop.Metrics]:
-        result = jax.device_get(result)
-        if self._step_all is None:
-            return result
-        return {i: {name: x[i] for name, x in result.items()} for i in range(self._count)}
-
-    def state(self, run: int) -> TrainState:
-        return self._states[run] if self._step_all is None else _select(self._states, run)
-
-    def _padded(self, values: Sequence[Any]) -> list[Any]:
-        return [*values, *[values[-1]] * (self._width - len(values))]
-
-
-def _loaders(
-    contexts: Sequence[RunContext], loop: step_loop.StepLoop | None
-) -> list[step_loop.Loader]:
-    """Returns each run's loader. Runs with the same data and seed load their batches only once."""
-    shared: dict[tuple[Any, ...], step_loop.Loader] = {}
-    loaders = []
-    for context in contexts:
-        run = context.run
-        key = id(run.task.train), run.settings.seed, run.settings.skip_batches, context.position
-        if key not in shared:
-            loader = step_loop.loader(run.data, int(context.state.step), loop, context.position)
-            shared[key] = functools.lru_cache(1)(loader)
-        loaders.append(shared[key])
-    return loaders
-
-
-def _bind_step(step: Callable[..., Any], frozen: PyTree, own: PyTree) -> Callable[..., Any]:
-    """Binds a step of `SharedPrograms` to the frozen parameters, and the rate and seed in `own`."""
-    return lambda state, batch, *, phase: step(state, batch, frozen, own, phase=phase)
-
-
 @determinism.jit
-def _stack(trees: Sequence[PyTree]) -> PyTree:
+def stack(trees: Sequence[PyTree]) -> PyTree:
+    """Stacks the arrays of several runs."""
     return jax.tree.map(lambda *leaves: jnp.stack(leaves), *trees)
-
-
-@determinism.jit
-def _select(tree: PyTree, index: int) -> PyTree:
-    return jax.tree.map(lambda x: x[index], tree)

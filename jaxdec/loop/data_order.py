@@ -119,6 +119,10 @@ class DataOrder:
         parts = [self._batches.of_steps(span.start, len(span)) for span in spans]
         return parts[0] if len(parts) == 1 else jax.tree.map(lambda *x: np.concatenate(x), *parts)
 
+    def draws(self, step: int, draw: Callable[..., np.ndarray] | None) -> np.ndarray:
+        """Returns what a device needs for the batch of a step. See `NodeBatches.draws`."""
+        return self._batches.draws(self.index(step), draw)
+
     def _spans(self, first: int, end: int) -> list[range]:
         """Returns the batches of a range of steps, as ranges of indices."""
         low, high = self.index(first), self.index(end - 1) + 1

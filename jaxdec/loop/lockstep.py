@@ -7,8 +7,8 @@ import contextlib
 import dataclasses
 import functools
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Protocol
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import jax
 import numpy as np
@@ -17,48 +17,10 @@ from jaxdec import data
 from jaxdec.distributed import hosts
 from jaxdec.errors import CheckpointError, TrainingDivergedError, TrainingInterruptedError
 from jaxdec.loop.reporter import Reporter
-from jaxdec.loop.step_loop import Metrics
-from jaxdec.run.execution import Execution
-from jaxdec.workdir.state import TrainState
+from jaxdec.loop.stepper import Stepper
 
 # After SIGTERM, a process waits this long for the others before a step, and this often in vain.
 MEETING_SECONDS, MEETINGS = 3.0, 2
-
-
-class Stepper(Protocol):
-    """Holds the states of some runs, numbered from 0, and takes their steps. It writes nothing."""
-
-    @property
-    def execution(self) -> Execution:
-        """How the steps execute."""
-
-    @property
-    def note(self) -> str | None:
-        """What the log should say about the compiled step, after the first call."""
-
-    def next_count(self, step: int) -> int:
-        """Returns the number of steps for a call that begins at `step`."""
-
-    def phase(self, step: int) -> int:
-        """Returns which compiled program a call at `step` runs."""
-
-    def load(self, run: int, step: int, count: int) -> data.Batch:
-        """Returns a run's batches for a call, in host memory."""
-
-    def load_ahead(self, step: int, count: int) -> None:
-        """Prepares a likely call of `load`."""
-
-    def put(self, batches: data.Batch) -> data.Batch:
-        """Moves the result of `load` to where a call needs it."""
-
-    def __call__(self, batches: Mapping[int, data.Batch], step: int) -> Any:
-        """Starts the steps of the runs in `batches`, and returns without waiting for them."""
-
-    def metrics(self, result: Any) -> Mapping[int, Metrics]:
-        """Returns each run's metrics from the result of a call."""
-
-    def state(self, run: int) -> TrainState:
-        """Returns a run's current state. Its next step may delete these arrays by donation."""
 
 
 class Lockstep:

@@ -1,9 +1,8 @@
 """Takes several steps of a small model in one call, because a call takes longer than its step."""
 
-import contextlib
 import functools
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -14,11 +13,8 @@ from jax import lax
 from jaxdec import data
 from jaxdec._arrays import tree_bytes
 from jaxdec.config.settings import Settings
-from jaxdec.console import if_slow
-from jaxdec.errors import ConfigError
 from jaxdec.loop.data_order import DataOrder, DataPosition
 from jaxdec.loop.reporter import intervals
-from jaxdec.loop.run_context import RunContext
 from jaxdec.run import device_memory, execution
 from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
@@ -126,18 +122,6 @@ class StepLoop:
             train_steps, placement.platform, placement.compiler_options
         )
 
-    def __call__(
-        self, state: TrainState, batches: data.Batch, *others: Any
-    ) -> tuple[TrainState, Metrics]:
-        """Takes one step per batch, and returns the new state and the metrics [capacity, nodes].
-
-        Args:
-          state: The state before these steps.
-          batches: The batches of consecutive steps, concatenated: [steps × nodes, examples, ...].
-          *others: The further arguments of the step.
-        """
-        return self._train_steps(*self._arguments(state, batches, *others))
-
     def prepare(self, state: TrainState, *others: Any) -> None:
         """Starts to compile the loop for such arguments, without waiting for that."""
         batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._batch)
@@ -150,7 +134,11 @@ class StepLoop:
         return footprint.peak(footprint.buffers(compiled))
 
     def of_runs(self, calls: Sequence[tuple[Any, ...]]) -> list[tuple[TrainState, Metrics]]:
-        """Makes one call for each tuple of arguments. On a CPU, they share the cores."""
+        """Takes one step per batch, and returns each run's new state and metrics [capacity, nodes].
+
+        Each of `calls` holds a run's state, the batches of consecutive steps as [steps × nodes,
+        examples, ...], and the further arguments of the step. On a CPU, the runs share the cores.
+        """
         started = [self._train_steps.start_on_next_core(*self._arguments(*each)) for each in calls]
         return [results() for results in started]
 
@@ -203,63 +191,3 @@ class StepsPerCall:
         self._finished += self._latest
         self._latest = max(1, min(in_time, until_due, self._steps - step, self._capacity))
         return self._latest
-
-
-class SingleRun:
-    """The `lockstep.Stepper` of one run. Given a `loop`, it takes several steps per call."""
-
-    def __init__(self, context: RunContext, loop: StepLoop | None = None):
-        run, state = context.run, context.state
-        self._run, self._step = run, run.program.train_step()
-        others = self._step.others(int(state.step))
-        self.execution = execution.choose(run.program, run.data, self._step.lifted, state, *others)
-        if loop is None and self.execution.steps == "loop":
-            loop = StepLoop(self._step.lifted, run.program, self.execution.rounds)
-            loop.prepare(state, *others)
-        self.loop = loop
-        self._state: Any = self._step.pack(state)
-        self._load = loader(run.data, int(state.step), loop, context.position)
-        self.next_count = StepsPerCall(run.settings, loop).next_count
-        self._say, self._called = context.log.note, set[Any]()
-
-    @property
-    def note(self) -> str | None:
-        return self._step.note
-
-    def phase(self, step: int) -> Any:
-        phases = self._run.program.phases
-        return 0 if self.loop else phases[step % len(phases)]
-
-    def load(self, run: int, step: int, count: int) -> data.Batch:
-        return self._load(step, count)
-
-    def load_ahead(self, step: int, count: int) -> None:
-        if self.loop:  # Single batches are prefetched anyway.
-            with contextlib.suppress(ConfigError):  # The call itself reports bad data.
-                self._load(step, count)
-
-    def put(self, batches: data.Batch) -> data.Batch:
-        return batches if self.loop else self._run.program.put_batch(batches)
-
-    def __call__(self, batches: Mapping[int, data.Batch], step: int) -> Metrics:
-        program = self._run.program
-        shapes = [x.shape for x in jax.tree.leaves(batches)] if program.batch_shapes > 1 else []
-        if (kind := (self.phase(step), *shapes)) in self._called:
-            return self._call(batches, step)
-        self._called.add(kind)
-        count = 1 if self.loop else program.executables
-        with if_slow(self._say, f"compiling step {len(self._called)} of {count}"):
-            return self._call(batches, step)
-
-    def _call(self, batches: Mapping[int, data.Batch], step: int) -> Metrics:
-        if self.loop:
-            self._state, metrics = self.loop(self._state, batches[0], self._step.placed_frozen)
-        else:
-            self._state, metrics = self._step(self._state, batches[0], phase=self.phase(step))
-        return metrics
-
-    def metrics(self, result: Metrics) -> dict[int, Metrics]:
-        return {0: result}
-
-    def state(self, run: int) -> TrainState:
-        return self._step.unpack(self._state)

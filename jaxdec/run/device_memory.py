@@ -65,10 +65,14 @@ def _card_beyond_pool() -> int:
     return stats.get("bytes_limit", 0) if is_gpu and internals.gpu_pool_grows() else 0
 
 
+def free() -> float:
+    """Returns the bytes below `limit` that hold no array."""
+    return (limit() or math.inf) - _stats().get("bytes_in_use", 0)
+
+
 def room_for(tree: Any) -> contextlib.AbstractContextManager[Any]:
     """Makes the CPU the default device, if a copy of `tree` would nearly fill the usual one."""
-    free = (limit() or math.inf) - _stats().get("bytes_in_use", 0)
-    has_room = tree_bytes(tree) <= MAX_GPU_FRACTION * max(free, 0)
+    has_room = tree_bytes(tree) <= MAX_GPU_FRACTION * max(free(), 0)
     return contextlib.nullcontext() if has_room else jax.default_device(host_device())
 
 

@@ -22,6 +22,7 @@ from jaxdec.loop.reporter import Reporter
 from jaxdec.loop.reporting.metrics import history_of, logged_by_callbacks, with_nan
 from jaxdec.loop.results.result import Result
 from jaxdec.loop.run_context import RunContext, keeping_compiled, no_gc_of_existing_objects
+from jaxdec.loop.stepper import Stepper
 from jaxdec.loop.store import Store
 from jaxdec.migration import corrections
 from jaxdec.models import builders
@@ -413,7 +414,7 @@ def _train_at_once(devices: Sequence[_Device], batches: Sequence[_Batch], bar: P
                     members = [contexts[trial] for trial in trials]
                     rates = [trial.rate or 0.0 for trial in trials]
                     reporters = [_reporter(context, programs) for context in members]
-                    stepper = batched.BatchedRuns(members, rates, programs)
+                    stepper = Stepper(members, programs, rates)
                     groups[lockstep.Lockstep(reporters, stepper, scope)] = trials
         bar.advance(sum(group.step * len(trials) for group, trials in groups.items()))
         lockstep.train(list(groups), bar.advance)

@@ -40,13 +40,13 @@ def fit(**options):
 @pytest.fixture
 def counts(monkeypatch):
     """Gets the number of steps of each call of a loop."""
-    found, call = [], step_loop.StepLoop.__call__
+    found, call = [], step_loop.StepLoop.of_runs
 
-    def counted(loop, state, batches, *others):
-        found.append(len(batches) // 4)
-        return call(loop, state, batches, *others)
+    def counted(loop, calls):
+        found.extend(len(batches) // 4 for _, batches, *_ in calls)
+        return call(loop, calls)
 
-    monkeypatch.setattr(step_loop.StepLoop, "__call__", counted)
+    monkeypatch.setattr(step_loop.StepLoop, "of_runs", counted)
     return found
 
 

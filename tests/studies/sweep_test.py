@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 import jaxdec
 from jaxdec.config.settings import resolve
 from jaxdec.errors import ConfigError
-from jaxdec.loop import batched, idle_devices, lockstep
+from jaxdec.loop import idle_devices, lockstep, stepper
 from jaxdec.studies import rows, sweep_runs, workdirs
 from jaxdec.tools import sweep as sweeps
 from jaxdec.trainer.trainer import train_and_evaluate
@@ -103,9 +103,14 @@ def steps(monkeypatch, single_steps):
     """Gets the device and the number of runs of each step."""
     taken, step = [], lockstep.Lockstep.advance
 
+    class InStudy(stepper.Stepper):
+        pass
+
+    monkeypatch.setattr("jaxdec.studies.trials.Stepper", InStudy)
+
     def watched(group):
         is_due = step(group)
-        if isinstance(group.stepper, batched.BatchedRuns):
+        if isinstance(group.stepper, InStudy):
             taken.append((*group.stepper.state(0).step.devices(), len(group.reporters)))
         return is_due
 

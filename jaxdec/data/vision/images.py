@@ -21,6 +21,7 @@ with epy.lazy_imports():
 Augment = Callable[[np.ndarray, np.random.Generator], np.ndarray]
 Box = tuple[float, float, float, float]  # left, upper, right, lower
 
+PAD = 4  # A training image is shifted by at most this many pixels.
 QUALITY = 90  # of the JPEGs that `shrunk` encodes
 
 
@@ -38,7 +39,12 @@ def standardize(
     return standardized
 
 
-def crop_and_flip(images: np.ndarray, rng: np.random.Generator, pad: int = 4) -> np.ndarray:
+def draw_crops(count: int, rng: np.random.Generator, pad: int = PAD) -> np.ndarray:
+    """Returns [count, 3]: the top and left edge of each crop, and whether it is mirrored."""
+    return np.column_stack([*rng.integers(0, 2 * pad + 1, (2, count)), rng.integers(0, 2, count)])
+
+
+def crop_and_flip(images: np.ndarray, rng: np.random.Generator, pad: int = PAD) -> np.ndarray:
     """Applies a random crop with zero padding and a random horizontal flip to each image.
 
     Args:
@@ -49,9 +55,9 @@ def crop_and_flip(images: np.ndarray, rng: np.random.Generator, pad: int = 4) ->
     count, height, width, _ = images.shape
     padded = np.pad(images, ((0, 0), (pad, pad), (pad, pad), (0, 0)))
     crops = np.lib.stride_tricks.sliding_window_view(padded, (height, width), axis=(1, 2))
-    top, left = rng.integers(0, 2 * pad + 1, (2, count))
+    top, left, is_mirrored = draw_crops(count, rng, pad).T
     chosen = np.moveaxis(crops[np.arange(count), top, left], 1, -1)
-    mirrored = np.flatnonzero(rng.integers(0, 2, count))
+    mirrored = np.flatnonzero(is_mirrored)
     chosen[mirrored] = chosen[mirrored, :, ::-1]
     return chosen
 
@@ -81,18 +87,19 @@ class ImageExamples(IndexableSplit):
         deviation: Sequence[float],
         augment: Augment | None = None,
     ):
-        self._images = images
+        self.images, self.augment = images, augment
         self._mean, self._deviation = mean, deviation
-        self._augment = augment
         self.groups = labels.astype(np.int32)
+        values = np.arange(256, dtype=np.uint8).repeat(images.shape[-1]).reshape(256, -1)
+        self.levels = standardize(values, mean, deviation)  # Of each value, in each channel.
 
     def __len__(self) -> int:
         return len(self.groups)
 
     def take(self, indices: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
-        images = self._images[indices]
-        if rng is not None and self._augment is not None:
-            images = self._augment(images, rng)
+        images = self.images[indices]
+        if rng is not None and self.augment is not None:
+            images = self.augment(images, rng)
         return {
             "inputs": standardize(images, self._mean, self._deviation),
             "labels": self.groups[indices],

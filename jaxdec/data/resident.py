@@ -1,0 +1,64 @@
+"""Examples from which a device makes the batches itself, given indices and random draws."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jaxdec._typing import PyTree
+from jaxdec.data.dataset import Batch, in_whole
+from jaxdec.data.indexed import ArraySource
+from jaxdec.data.vision import images
+
+
+class Resident(NamedTuple):
+    """A split in the form that a device keeps.
+
+    Attributes:
+      arrays: What the device holds.
+      take: Returns the bits of `Examples.take`, from `arrays` and integers [..., examples, 1 +
+        draws]. Those are each example's index and the results of `draw`.
+      draw: Returns the random integers [examples, draws] that augment some examples, if any.
+    """
+
+    arrays: PyTree
+    take: Callable[[PyTree, jax.Array], Batch]
+    draw: Callable[[int, np.random.Generator], np.ndarray] | None = None
+
+
+def of(examples: Any) -> Resident | None:
+    """Returns the split of which `examples` may be a subset, or None if only a host can read it."""
+    source, _ = in_whole(examples, np.zeros(0, int))
+    if type(source) is ArraySource:
+        return Resident(source.checked_tree(), _take_rows)
+    if not isinstance(source, images.ImageExamples):
+        return None
+    arrays = source.images, source.groups, source.levels
+    if source.augment is None:
+        return Resident(arrays, _take_images)
+    is_known = source.augment is images.crop_and_flip
+    return Resident(arrays, _take_images, images.draw_crops) if is_known else None
+
+
+def _take_rows(arrays: PyTree, draws: jax.Array) -> PyTree:
+    return jax.tree.map(lambda x: x.at[draws[..., 0]].get(mode="promise_in_bounds"), arrays)
+
+
+def _take_images(arrays: PyTree, draws: jax.Array) -> Batch:
+    *columns, levels = arrays
+    pixels, labels = _take_rows(columns, draws)
+    if draws.shape[-1] > 1:
+        pixels = jnp.vectorize(_crop_and_flip, signature="(h,w,c),(d)->(h,w,c)")(pixels, draws)
+    channels = jax.lax.broadcasted_iota(jnp.int32, pixels.shape, pixels.ndim - 1)
+    # Arithmetic on a device may round differently than NumPy's.
+    inputs = levels.at[pixels.astype(jnp.int32), channels].get(mode="promise_in_bounds")
+    return {"inputs": inputs, "labels": labels}
+
+
+def _crop_and_flip(image_HxWxC: jax.Array, draws: jax.Array) -> jax.Array:
+    _, top, left, is_mirrored = draws
+    padded = jnp.pad(image_HxWxC, [(images.PAD, images.PAD)] * 2 + [(0, 0)])
+    crop = jax.lax.dynamic_slice(padded, (top, left, jnp.zeros_like(top)), image_HxWxC.shape)
+    return jnp.where(is_mirrored, crop[:, ::-1], crop)

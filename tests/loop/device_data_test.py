@@ -1,0 +1,143 @@
+"""Where the training data lives changes no bit of a run."""
+
+import gc
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import jaxdec
+from jaxdec import data
+from jaxdec.data import resident
+from jaxdec.data.dataset import NodeBatches, Subset
+from jaxdec.data.indexed import ArraySource
+from jaxdec.data.vision import images
+from jaxdec.errors import ConfigError
+from jaxdec.loop import device_data, lockstep
+from tests import ON_GPUS
+from tests.support.card import Card
+
+RNG = np.random.default_rng(0)
+PIXELS, LABELS = RNG.integers(256, size=(40, 6, 5, 3), dtype=np.uint8), RNG.integers(9, size=40)
+NORMS = (0.49, 0.48, 0.44), (0.24, 0.23, 0.26)
+SPLITS = {
+    "arrays": ArraySource({"x": RNG.normal(size=(40, 3)), "y": {"z": LABELS}}, "train"),
+    "images": images.ImageExamples(PIXELS, LABELS, *NORMS),
+    "augmented": images.ImageExamples(PIXELS, LABELS, *NORMS, images.crop_and_flip),
+}
+SPLITS["subset"] = Subset(SPLITS["augmented"], RNG.permutation(40)[:30])
+TRAIN = {"x": RNG.normal(size=(96, 8)).astype("f"), "y": RNG.normal(size=96).astype("f")}
+
+
+@pytest.mark.gpu("arrays", "subset")
+@pytest.mark.parametrize("name", SPLITS)
+def test_a_device_makes_the_batches_of_the_host(name):
+    split, parts = resident.of(SPLITS[name]), np.array_split(np.arange(len(SPLITS[name])), 3)
+    batches = NodeBatches(SPLITS[name], parts, batch_size=4, seed=5, steps=9)
+    take = jax.jit(split.take)
+    for step in range(9):
+        made, expected = take(split.arrays, batches.draws(step, split.draw)), batches[step]
+        jax.tree.map(np.testing.assert_array_equal, made, jax.device_put(expected))
+
+
+@pytest.fixture
+def copies(monkeypatch):
+    """Gives the devices a limit, and returns the most copies of data that a step has found."""
+    if not ON_GPUS:
+        Card(monkeypatch).memory = 10**8
+    counts, advance = [0], lockstep.Lockstep.advance
+    gc.collect()
+
+    def counted(group):
+        counts.append(len(device_data._copies))
+        return advance(group)
+
+    def most():
+        found, counts[:] = max(counts), [0]
+        gc.collect()
+        return found
+
+    monkeypatch.setattr(lockstep.Lockstep, "advance", counted)
+    return most
+
+
+def loss(w, batch):
+    return ((batch["x"] @ w - batch["y"]) ** 2).mean()
+
+
+FIELDS = dict(train=TRAIN, optimizer=optax.adam(0.1), nodes=4, batch_size=16, steps=9)
+FIELDS |= dict(verbose=False, lift="simulate", deterministic=True)
+SINGLE, ON_HOST = ["step_loop"], ["step_loop", device_data.PASS]
+
+
+def fit(passes=SINGLE, loss=loss, **fields):
+    return jaxdec.fit(np.zeros(8, "f"), loss, disable_passes=passes, **FIELDS | fields)
+
+
+@pytest.mark.slow
+@pytest.mark.gpu("skipping")
+@pytest.mark.parametrize(
+    "fields",
+    [
+        dict(skip_batches=[(2, 4)], accumulate=2),
+        dict(data={"partition": "reshuffled"}, seed=3),
+        dict(lift="mesh", nodes=16),
+        dict(lift="mesh", nodes=2, mesh={"data": 2}),
+    ],
+    ids=["skipping", "reshuffled", "shared devices", "mesh"],
+)
+def test_a_run_has_the_bits_of_one_with_its_data_on_the_host(fields, copies):
+    expected = fit(ON_HOST, **fields)
+    assert copies() == 0
+    found = fit(**fields)
+    assert copies() == 1
+    np.testing.assert_array_equal(found.model, expected.model)
+    assert not device_data._copies
+
+
+@pytest.mark.slow
+def test_a_run_that_began_on_the_host_resumes_on_the_device(copies, tmp_path):
+    def interrupt(_):
+        raise KeyError
+
+    with pytest.raises(KeyError):
+        fit(ON_HOST, workdir=tmp_path, eval_every=4, callbacks=[interrupt])
+    resumed = fit(workdir=tmp_path, eval_every=4)
+    assert copies() == 1
+    np.testing.assert_array_equal(resumed.model, fit(ON_HOST).model)
+
+
+@pytest.mark.slow
+def test_the_runs_of_a_study_share_one_copy(copies):
+    def compare(passes):
+        options = dict(variants={"ring": {"topology": "ring"}}, seeds=3, disable_passes=passes)
+        with jax.default_device(jax.devices()[0]):
+            study = jaxdec.compare(np.zeros(8, "f"), loss, **FIELDS | options)
+        return [result.model for result in study.results["ring"]]
+
+    found = compare(SINGLE)
+    assert copies() == 1
+    np.testing.assert_array_equal(found, compare(ON_HOST))
+
+
+@pytest.mark.slow
+def test_data_that_leaves_too_little_room_stays_on_the_host(copies):
+    fit(train={name: np.broadcast_to(x[0], (2**21, *x.shape[1:])) for name, x in TRAIN.items()})
+    assert copies() == 0
+
+
+@pytest.mark.slow
+def test_the_tokens_of_text_are_still_counted(copies):
+    text = {"tokens": np.ones((32, 8), np.int32)}
+    result = fit(train=text, loss=lambda w, batch: jnp.mean(batch["tokens"] @ w))
+    assert result.summary["tokens_per_second"] > 0
+
+
+@pytest.mark.slow
+def test_an_integer_that_the_device_would_truncate_is_refused(copies, monkeypatch):
+    monkeypatch.setattr(data.indexed, "SCANNED_BYTES", 16)
+    wide = TRAIN | {"y": np.where(np.arange(96) == 5, 2**40, 0)}
+    with pytest.raises(ConfigError, match="does not fit 32 bits"):
+        fit(train=wide)
