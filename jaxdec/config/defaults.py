@@ -496,7 +496,7 @@ FIELDS: dict[str, tuple[object, str]] = {
     "model.depth": (int, "Number of layers: 18, 34 or 50 (resnet)."),
     "model.width_factor": (float, "Channel multiplier (vgg16, mobilenet_v2, efficientnet_b0)."),
     "model.depth_factor": (float, "Multiplier for the number of blocks (efficientnet_b0)."),
-    "model.count": (int, "Blocks per stage (resnet20)."),
+    "model.count": (int, "Blocks per stage (resnet20, wide_resnet)."),
     "model.small_input": (
         bool,
         "Use a first layer for CIFAR-sized images (resnet, mobilenet_v2, efficientnet_b0).",

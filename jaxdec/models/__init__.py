@@ -20,6 +20,7 @@ from jaxdec.models.pure import Pure, take_apart
 from jaxdec.models.resnet import ResNet, ResNet20
 from jaxdec.models.transformer import Transformer
 from jaxdec.models.vgg import Vgg16
+from jaxdec.models.wide_resnet import WideResNet
 
 NAMES: dict[str, Callable[..., nnx.Module]] = {
     "cnn": Cnn,
@@ -31,6 +32,7 @@ NAMES: dict[str, Callable[..., nnx.Module]] = {
     "resnet20": ResNet20,
     "transformer": Transformer,
     "vgg16": Vgg16,
+    "wide_resnet": WideResNet,
 }
 
 
@@ -100,6 +102,7 @@ __all__ = [
     "Stateful",
     "Transformer",
     "Vgg16",
+    "WideResNet",
     "by_name",
     "from_pretrained",
     "functional",

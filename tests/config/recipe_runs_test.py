@@ -20,6 +20,7 @@ MODELS = {
     "transformer": TEXT | {"model.mlp": 16, "model.dropout": 0.0},
     "resnet": {"model.width": 2, "data.crop": 32},
     "resnet20": {"model.width": 2, "model.count": 1},
+    "wide_resnet": {"model.width": 2, "model.count": 1},
     "vgg16": {"model.width_factor": 1 / 32},
 }
 
@@ -125,6 +126,8 @@ def test_the_variants_are_found():
     "trans_de_en",
     "gpt2_small:fast",
     "llama:1b",
+    "llama_20m:1",
+    "llama_20m:4",
     "gpt2_small:workstations",
 )
 @pytest.mark.parametrize("recipe", RECIPES)

@@ -29,6 +29,7 @@ ARGUMENTS = {
     "cifar10": ("resnet20", "vgg16"),
     "imagenet_decentlam": ("2k", "8k", "16k", "32k"),
     "llama": ("1b", "7b"),
+    "llama_20m": ("8", "4", "1"),
     "slow_links": ("short", "streaming", "sparse", "gossip"),
     "transformer_wmt14": ("base", "big"),
 }
@@ -66,11 +67,13 @@ PARAMETERS = {
     ("imagenet_decentlam", "2k"): 25_557_032,
     ("llama", "1b"): 1_100_048_384,
     ("llama", "7b"): 7_241_732_096,
+    ("llama_20m", "8"): 20_403_520,
     ("pretrain", "124m"): 123_587_328,
     ("pretrain", "1b"): 1_071_998_976,
     ("stdlib_gpt",): 1_057_152,
     ("transformer_wmt14", "base"): 63_045_632,
     ("transformer_wmt14", "big"): 214_171_648,
+    ("wide_resnet",): 10_961_370,
 }
 
 

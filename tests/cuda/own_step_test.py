@@ -157,6 +157,7 @@ SMALL = {
     "resnet20": (IMAGE, dict(width=4, count=1)),
     "transformer": ((16, 16), dict(TEXT, mlp=16)),
     "vgg16": (IMAGE, dict(width_factor=0.125)),
+    "wide_resnet": (IMAGE, dict(width=4, count=1)),
 }
 FAMILIES = [*models.NAMES, *families.FAMILIES]
 

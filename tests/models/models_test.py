@@ -19,6 +19,7 @@ from jaxdec.models.mobilenet import MobileNetV2
 from jaxdec.models.resnet import ResNet, ResNet20
 from jaxdec.models.tied import tied_logits
 from jaxdec.models.vgg import Vgg16
+from jaxdec.models.wide_resnet import WideResNet
 from tests.support import execution_modes
 from tests.support.compilation import compiled
 
@@ -26,7 +27,7 @@ IMAGENET, CIFAR, TEXT = ((224, 224, 3), 1000), ((32, 32, 3), 10), ((1024,), 50_2
 
 # Trainable parameters, and millions of multiplications an image, as published: by torchvision
 # (ResNet, MobileNetV2, EfficientNet), transformers (GPT-2), and the widely used CIFAR versions
-# (ResNet-20 and -18, VGG-16). The last two rows are ours, counted by hand.
+# (ResNet-20 and -18, WRN, VGG-16). The last two rows are ours, counted by hand.
 PUBLISHED: list[tuple[Any, Any, int, dict[str, Any], int, int | None]] = [
     (ResNet20, *CIFAR, {}, 269_722, 41),
     (ResNet20, *CIFAR, dict(count=9), 853_018, 125),  # ResNet-56
@@ -34,6 +35,7 @@ PUBLISHED: list[tuple[Any, Any, int, dict[str, Any], int, int | None]] = [
     (ResNet, *IMAGENET, dict(depth=34), 21_797_672, 3_664),
     (ResNet, *IMAGENET, dict(depth=50), 25_557_032, 4_089),
     (ResNet, *CIFAR, dict(depth=18, small_input=True), 11_173_962, 555),
+    (WideResNet, *CIFAR, dict(width=160, count=4), 36_479_194, 5_243),  # WRN-28-10
     (Vgg16, *CIFAR, {}, 14_728_266, 313),
     (MobileNetV2, *IMAGENET, {}, 3_504_872, 301),
     (MobileNetV2, *IMAGENET, dict(width_factor=0.5), 1_968_680, 97),
