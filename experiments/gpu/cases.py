@@ -15,6 +15,8 @@ FEATURES = {
     ("llama20m", "deterministic"): ("`deterministic=True`", ["deterministic=True"]),
     ("resnet20", "deterministic"): ("`deterministic=True`", ["deterministic=True"]),
     ("resnet20", "ad_psgd"): ("simulated AD-PSGD", AD_PSGD),
+    ("resnet20", "host_data"): ("no `data_on_device`", ["disable_passes=data_on_device"]),
+    ("resnet20", "forward_kernels"): ("no `kernel_gradients`", ["disable_passes=kernel_gradients"]),
     ("lenet", "ad_psgd"): ("simulated AD-PSGD", AD_PSGD),
 }
 
