@@ -70,7 +70,7 @@ class Stepper:
             self._loop = StepLoop(self._own.lifted, program, self.execution.rounds)
             self._loop.prepare(state, *self._others[0])
         self._states = list(map(self._own.pack, self._states))
-        return functools.partial(device_memory.largest_step_bytes, program, program.phases[:1])
+        return functools.partial(device_memory.first_step_bytes, program)
 
     def _share_steps(
         self, programs: batched.SharedPrograms, rates: Sequence[float]

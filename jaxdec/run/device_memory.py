@@ -231,6 +231,12 @@ def largest_step_bytes(program: Program, phases: Iterable[Any]) -> int:
     return max(sizes)
 
 
+def first_step_bytes(program: Program) -> int:
+    """Like `largest_step_bytes` for the first step, in one process and without a message."""
+    step, inputs = _largest_step(program)
+    return step.peak_memory(*inputs, phase=program.phases[0])
+
+
 def report_compilation(number: int = 1, count: int = 1) -> contextlib.AbstractContextManager[None]:
     """Reports the compilation of one of a run's `count` steps, if it takes long."""
     say = screen(quiet=jax.process_index() > 0).print

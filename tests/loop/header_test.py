@@ -10,7 +10,7 @@ import pytest
 import jaxdec
 from jaxdec import console
 from jaxdec.errors import ConfigError
-from jaxdec.loop import step_loop
+from jaxdec.loop import step_loop, stepper
 from jaxdec.run import device_memory
 
 X = np.ones((32, 250), np.float32)
@@ -80,7 +80,7 @@ def test_only_a_slow_block_is_reported(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("module", [step_loop, device_memory], ids=["cpu", "with a memory limit"])
+@pytest.mark.parametrize("module", [stepper, device_memory], ids=["cpu", "with a memory limit"])
 def test_each_compilation_has_its_number(module, monkeypatch):
     lines, if_slow = [], console.if_slow
     monkeypatch.setattr(module, "if_slow", lambda say, x: lines.append(x) or if_slow(say, x))
