@@ -139,6 +139,8 @@ class StepLoop:
         Each of `calls` holds a run's state, the batches of consecutive steps as [steps × nodes,
         examples, ...], and the further arguments of the step. On a CPU, the runs share the cores.
         """
+        if len(calls) == 1:  # Handing a small model's call to a thread takes a quarter of its time.
+            return [self._train_steps(*self._arguments(*calls[0]))]
         started = [self._train_steps.start_on_next_core(*self._arguments(*each)) for each in calls]
         return [results() for results in started]
 
