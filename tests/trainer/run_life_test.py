@@ -34,6 +34,7 @@ from jaxdec.errors import TrainingInterruptedError
 from jaxdec.loop.reporter import Reporter
 from jaxdec.loop.step_loop import StepsPerCall
 from jaxdec.models import from_pretrained
+from jaxdec.run import device_memory
 from jaxdec.tools.export import export
 from jaxdec.topology.redraw import Redrawn, derived_seed
 from tests.references import run_life as reference
@@ -519,7 +520,7 @@ def _fit(life, call, at, **fields):
     values = np.float32(reference.targets(setting.nodes, call.shift * life.has_iterator))
     source = grain.MapDataset.source if "data" in call.options else np.asarray
     train = jaxdec.each_node(lambda node: source(np.full(BATCH, values[node])))
-    test = np.full(4, reference.TEST_TARGET, np.float32)
+    test, limit = np.full(4, reference.TEST_TARGET, np.float32), device_memory.limit
     if setting.graph in ("named", "mirrored") and not (life.has_iterator or life.is_reshuffled):
         table = {"site": np.repeat(_labels(setting), BATCH), "x": np.repeat(values, BATCH)}
         train, test = jaxdec.split_by(table, "site"), {"x": test}
@@ -529,6 +530,9 @@ def _fit(life, call, at, **fields):
         rows = np.empty(100 * BATCH, np.float32)
         rows[np.random.default_rng([0, 0, 0]).permutation(len(rows))] = np.resize(values, len(rows))
         train = grain.MapDataset.source(rows)
+        if call.after % 2:  # Arrays stay on a device that has a limit, and takes single steps.
+            train, limit = rows, lambda: 2**40
+            fields["disable_passes"] = "step_loop"
         fields["data"] = call.options.get("data", {}) | {"partition": "reshuffled"}
         fields["check_workdir"] = False  # The rows change with the number of nodes.
     elif setting.shares:
@@ -539,6 +543,7 @@ def _fit(life, call, at, **fields):
     with (
         mock.patch.object(Reporter, "advance", interrupt),
         mock.patch.object(StepsPerCall, "next_count", next_count),
+        mock.patch.object(device_memory, "limit", limit),
         contextlib.suppress(KilledError, TrainingInterruptedError, ZeroDivisionError),
     ):
         return jaxdec.fit(
@@ -794,8 +799,12 @@ def _forget_programs():
         _scaled_life(),
         _named_life(),
         _unequal_life(),
+        _life_in_few_bits(None)._replace(is_reshuffled=True),
     ],
-    ids=["absent", "periodic", "sparseloco", "diloco", "int2", "scaled", "named", "unequal"],
+    ids=[
+        *("absent", "periodic", "sparseloco", "diloco", "int2", "scaled", "named", "unequal"),
+        "data on the device",
+    ],
 )
 def test_a_chosen_run_keeps_its_meaning(life, tmp_path):
     check_life(life, _predict(life), tmp_path)
@@ -813,7 +822,7 @@ def test_an_all_reduce_in_int4_keeps_its_meaning(tmp_path, monkeypatch):
 
     monkeypatch.setitem(reference.ALGORITHMS, "allreduce", (step, 1, {"momentum": 0.5}))
     monkeypatch.setitem(reference.WIRES, "int4", (0.5, 0.1 / 7))  # It rounds only the updates.
-    life = _life_in_few_bits("int4")._replace(algorithm="allreduce", spread=0.0)
+    life = _life_in_few_bits(None)._replace(algorithm="allreduce", spread=0.0)
     check_life(life, _predict(life), tmp_path)
 
 
