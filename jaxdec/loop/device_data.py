@@ -1,8 +1,6 @@
 """Keeps training data that fits on the accelerator, so that the host sends only indices."""
 
-import dataclasses
 import functools
-import weakref
 from collections.abc import Callable, Hashable
 from typing import Any
 
@@ -24,36 +22,31 @@ from jaxdec.xla import determinism
 PASS = "data_on_device"
 MAX_SHARE = 0.5  # Of the memory that a step leaves free. Evaluations need some too.
 
-
-@dataclasses.dataclass(frozen=True)
-class _Copy:
-    original: PyTree  # While it lives, no other arrays can get its ids.
-    arrays: PyTree
+# Host arrays and their copies, by the devices and the arrays' ids, which holding them keeps unique.
+Copies = dict[Hashable, tuple[PyTree, PyTree]]
 
 
-# The runs of a study share a copy, which is freed when the last of them ends.
-_copies: weakref.WeakValueDictionary[Hashable, _Copy] = weakref.WeakValueDictionary()
-
-
-def loader(context: RunContext, step_bytes: Callable[[], int]) -> Loader | None:
+def loader(context: RunContext, step_bytes: Callable[[], int], copies: Copies) -> Loader | None:
     """Returns a loader of single batches on the devices, or None if the data stays on the host.
 
-    `step_bytes` returns the memory that a step takes on each device.
+    `step_bytes` returns the memory that a step takes on each device. `copies` holds the data of the
+    runs that train at the same time.
     """
     run, placement = context.run, context.run.program.placement
     if (split := _movable(run)) is None:
         return None
     key = placement.mesh or placement.device, *map(id, jax.tree.leaves(split.arrays))
-    if (copy := _copies.get(key)) is None:
+    if key not in copies:
         if tree_bytes(split.arrays) > MAX_SHARE * (device_memory.free() - step_bytes()):
             return None
-        copy = _copies[key] = _Copy(split.arrays, placement.replicate(split.arrays))
+        copies[key] = split.arrays, placement.replicate(split.arrays)
+    _, arrays = copies[key]
     order = DataOrder(run.data, int(context.state.step), context.position)
     take = _jitted(split.take, jax.tree.leaves(run.program.abstract_batch())[0].sharding)
 
     def load(step: int, count: int) -> data.Batch:
         draws = order.draws(step, split.draw)
-        return take(copy.arrays, draws if placement.mesh is None else placement.put_batch(draws))
+        return take(arrays, draws if placement.mesh is None else placement.put_batch(draws))
 
     return load
 

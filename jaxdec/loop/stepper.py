@@ -32,6 +32,7 @@ class Stepper:
       contexts: Runs at the same step, with the same model structure, loss and topology.
       programs: The jitted functions that simulated runs share, or None if each compiles its own.
       rates: Each run's learning rate, which the shared programs take as an argument.
+      copies: The data on the devices, which the steppers of a study share.
       loop: A single run's loop, if that has been compiled already.
 
     Attributes:
@@ -44,6 +45,7 @@ class Stepper:
         contexts: Sequence[RunContext],
         programs: batched.SharedPrograms | None = None,
         rates: Sequence[float] = (),
+        copies: device_data.Copies | None = None,
         loop: StepLoop | None = None,
     ):
         self._runs = [context.run for context in contexts]
@@ -55,7 +57,7 @@ class Stepper:
             step_bytes = self._share_steps(programs, rates)
         else:
             step_bytes = self._use_own_steps()
-        self._loaders = self._make_loaders(contexts, step_bytes)
+        self._loaders = self._make_loaders(contexts, step_bytes, {} if copies is None else copies)
         self.next_count = step_loop.StepsPerCall(self._program.settings, self._loop).next_count
 
     def _use_own_steps(self) -> Callable[[], int]:
@@ -111,12 +113,15 @@ class Stepper:
         return execution.choose(self._program, run_data, step, *arguments, may_loop=may_loop)
 
     def _make_loaders(
-        self, contexts: Sequence[RunContext], step_bytes: Callable[[], int]
+        self,
+        contexts: Sequence[RunContext],
+        step_bytes: Callable[[], int],
+        copies: device_data.Copies,
     ) -> list[step_loop.Loader]:
         """Returns each run's loader. Runs with the same data and seed load each batch once."""
 
         def make(context: RunContext) -> step_loop.Loader:
-            on_device = None if self._loop else device_data.loader(context, step_bytes)
+            on_device = None if self._loop else device_data.loader(context, step_bytes, copies)
             start, position = int(context.state.step), context.position
             load = on_device or step_loop.loader(context.run.data, start, self._loop, position)
             return functools.lru_cache(1)(load) if len(contexts) > 1 else load

@@ -17,7 +17,7 @@ from jaxdec._typing import PyTree
 from jaxdec.config import random_graphs
 from jaxdec.console import ProgressBar, silenced
 from jaxdec.errors import CheckpointError, ConfigError, TrainingDivergedError
-from jaxdec.loop import batched, idle_devices, lifecycle, lockstep
+from jaxdec.loop import batched, device_data, idle_devices, lifecycle, lockstep
 from jaxdec.loop.reporter import Reporter
 from jaxdec.loop.reporting.metrics import history_of, logged_by_callbacks, with_nan
 from jaxdec.loop.results.result import Result
@@ -384,6 +384,7 @@ def _train_at_once(devices: Sequence[_Device], batches: Sequence[_Batch], bar: P
     stores: dict[Trial, Store] = {}
     contexts, means = {}, {}
     groups: dict[lockstep.Lockstep, list[Trial]] = {}
+    copies: device_data.Copies = {}
     with contextlib.ExitStack() as stack:
         for device, batch in zip(devices, batches, strict=False):
             scope = functools.partial(device.scope, batch.family)
@@ -414,7 +415,7 @@ def _train_at_once(devices: Sequence[_Device], batches: Sequence[_Batch], bar: P
                     members = [contexts[trial] for trial in trials]
                     rates = [trial.rate or 0.0 for trial in trials]
                     reporters = [_reporter(context, programs) for context in members]
-                    stepper = Stepper(members, programs, rates)
+                    stepper = Stepper(members, programs, rates, copies)
                     groups[lockstep.Lockstep(reporters, stepper, scope)] = trials
         bar.advance(sum(group.step * len(trials) for group, trials in groups.items()))
         lockstep.train(list(groups), bar.advance)

@@ -1,7 +1,5 @@
 """Where the training data lives changes no bit of a run."""
 
-import gc
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -14,8 +12,9 @@ from jaxdec.data import resident
 from jaxdec.data.dataset import NodeBatches, Subset
 from jaxdec.data.indexed import ArraySource
 from jaxdec.data.vision import images
+from jaxdec.distributed.placement import Placement
 from jaxdec.errors import ConfigError
-from jaxdec.loop import device_data, lockstep
+from jaxdec.loop import device_data
 from tests import ON_GPUS
 from tests.support.card import Card
 
@@ -44,23 +43,21 @@ def test_a_device_makes_the_batches_of_the_host(name):
 
 @pytest.fixture
 def copies(monkeypatch):
-    """Gives the devices a limit, and returns the most copies of data that a step has found."""
+    """Gives the devices a limit. Returns a function that counts the copies since its last call."""
     if not ON_GPUS:
         Card(monkeypatch).memory = 10**8
-    counts, advance = [0], lockstep.Lockstep.advance
-    gc.collect()
+    made, replicate = [], Placement.replicate
 
-    def counted(group):
-        counts.append(len(device_data._copies))
-        return advance(group)
+    def counted(placement, tree, *specs):
+        made.extend([1] * (isinstance(tree, dict) and tree.keys() == TRAIN.keys()))
+        return replicate(placement, tree, *specs)
 
-    def most():
-        found, counts[:] = max(counts), [0]
-        gc.collect()
+    def count():
+        found, made[:] = len(made), []
         return found
 
-    monkeypatch.setattr(lockstep.Lockstep, "advance", counted)
-    return most
+    monkeypatch.setattr(Placement, "replicate", counted)
+    return count
 
 
 def loss(w, batch):
@@ -94,7 +91,6 @@ def test_a_run_has_the_bits_of_one_with_its_data_on_the_host(fields, copies):
     found = fit(**fields)
     assert copies() == 1
     np.testing.assert_array_equal(found.model, expected.model)
-    assert not device_data._copies
 
 
 @pytest.mark.slow
@@ -107,6 +103,16 @@ def test_a_run_that_began_on_the_host_resumes_on_the_device(copies, tmp_path):
     resumed = fit(workdir=tmp_path, eval_every=4)
     assert copies() == 1
     np.testing.assert_array_equal(resumed.model, fit(ON_HOST).model)
+
+
+@pytest.mark.slow
+def test_a_later_run_sees_arrays_that_were_changed_in_place(copies):
+    train = jax.tree.map(np.copy, TRAIN)
+    with pytest.raises(ZeroDivisionError) as kept:  # Its traceback holds the run, as in a notebook.
+        fit(train=train, callbacks=[lambda _: 1 / 0])
+    train["y"] *= 2
+    np.testing.assert_array_equal(fit(train=train).model, fit(ON_HOST, train=train).model)
+    del kept
 
 
 @pytest.mark.slow
