@@ -59,8 +59,8 @@ def resnet(rngs: nnx.Rngs, *, for_cifar: bool = False) -> nnx.Module:
     )
 
 
-def lstm(rngs: nnx.Rngs) -> nnx.Module:
-    cells = [nnx.OptimizedLSTMCell(inputs, 256, rngs=rngs) for inputs in (8, 256)]
+def lstm(rngs: nnx.Rngs, **options: Any) -> nnx.Module:
+    cells = [nnx.OptimizedLSTMCell(inputs, 256, **options, rngs=rngs) for inputs in (8, 256)]
     layers = [nnx.RNN(cell, rngs=nnx.Rngs(0)) for cell in cells]
     embed, head = nnx.Embed(CHARACTERS, 8, rngs=rngs), nnx.Linear(256, CHARACTERS, rngs=rngs)
     return nnx.Sequential(embed, *layers, head)

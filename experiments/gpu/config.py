@@ -34,8 +34,10 @@ def build(name: str, workload: workloads.Workload, rngs: nnx.Rngs) -> nnx.Module
         return jaxdec.models.ResNet(workload.shape, 1000, dtype="bfloat16", rngs=rngs)
     if name == "resnet18":
         return usual_jaxdec.resnet(rngs, for_cifar=True)
+    if name == "lstm":  # As in PyTorch, the first step then waits for no QR decomposition.
+        return usual_jaxdec.lstm(rngs, recurrent_kernel_init=nnx.initializers.lecun_uniform())
     if (x := workload.sizes) is None:
-        return usual_jaxdec.MODELS[name](rngs)
+        return usual_jaxdec.lenet(rngs)
     sizes = x.vocabulary, x.layers, x.heads, x.width, x.mlp
     return jaxdec.models.Transformer(2 * workload.shape, *sizes, dtype="bfloat16", rngs=rngs)
 
