@@ -202,7 +202,8 @@ def _prepare_backend(process: int, spans_hosts: bool) -> None:
     gpus.claim(views, process)
     if LAUNCHED in os.environ:  # Under other launchers, equal names may stand for different GPUs.
         used = [gpus.View(*each) for each in exchange(gpus.claimed_gpus(views[process]))]
-        sharing = gpus.rehearse_pod(used, process)
+        uses_cpus = getattr(jax.config, "jax_platforms", None) == "cpu"
+        sharing = None if uses_cpus else gpus.rehearse_pod(used, process)
     else:
         sharing = gpus.isolation_warning(views)
     autotuning.choose(exchange)
