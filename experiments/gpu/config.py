@@ -49,7 +49,14 @@ def task(config: ConfigDict) -> jaxdec.Task:
     def of_pixels(model: Any, batch: Any, key: jax.Array, train: bool) -> Any:
         return loss(model, batch | {"inputs": batch["inputs"] / 64 - 2}, key, train)
 
-    special = {"resnet50": of_pixels, "wmt": jaxdec.make_loss(label_smoothing=0.1)}
+    def of_characters(model: Any, batch: Any) -> jax.Array:
+        return usual_jaxdec.loss(model, {"x": batch["inputs"], "y": batch["labels"]})
+
+    special = {
+        "resnet50": of_pixels,
+        "lstm": of_characters,
+        "wmt": jaxdec.make_loss(label_smoothing=0.1),
+    }
     return jaxdec.Task(
         lambda rngs: build(name, workload, rngs), special.get(name, loss), train=train
     )

@@ -48,6 +48,7 @@ def job(case: cases.Case, small: bool, card: float, torch_python: str, scratch: 
     own = tempfile.mkdtemp(dir=scratch)
     folders = "TMPDIR", "JAX_COMPILATION_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"
     variables = dict.fromkeys(folders, own)
+    variables["JAX_TRACEBACK_FILTERING"] = "off"  # The log then ends with the error itself.
     if python != sys.executable:  # PyTorch must not find the CUDA libraries that JAX uses.
         variables["PYTHONPATH"] = ""
     if card:
