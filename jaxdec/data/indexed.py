@@ -89,9 +89,9 @@ class ArraySource:
         self._normalizer.check_integers(jax.tree.map(merge_node_axis, batch), self._name)
         return batch
 
-    def checked_tree(self) -> PyTree:
-        """Returns all examples, with the check that `take` applies to some."""
-        return self._normalizer.check_integers(self.tree, self._name)
+    def check_all(self) -> None:
+        """Applies to all examples the check that `take` applies to some."""
+        self._normalizer.check_integers(self.tree, self._name)
 
     def part(self, start: int, stop: int) -> "ArraySource":
         """Returns a range of the examples, without copying them."""

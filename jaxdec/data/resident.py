@@ -21,18 +21,20 @@ class Resident(NamedTuple):
       take: Returns the bits of `Examples.take`, from `arrays` and integers [..., examples, 1 +
         draws]. Those are each example's index and the results of `draw`.
       draw: Returns the random integers [examples, draws] that augment some examples, if any.
+      check: Raises a `ConfigError` if a device cannot hold the values. It reads all of them.
     """
 
     arrays: PyTree
     take: Callable[[PyTree, jax.Array], Batch]
     draw: Callable[[int, np.random.Generator], np.ndarray] | None = None
+    check: Callable[[], None] = lambda: None
 
 
 def of(examples: Any) -> Resident | None:
     """Returns the split of which `examples` may be a subset, or None if only a host can read it."""
     source, _ = in_whole(examples, np.zeros(0, int))
     if type(source) is ArraySource:
-        return Resident(source.checked_tree(), _take_rows)
+        return Resident(source.tree, _take_rows, check=source.check_all)
     if not isinstance(source, images.ImageExamples):
         return None
     arrays = source.images, source.groups, source.levels

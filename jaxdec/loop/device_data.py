@@ -39,6 +39,7 @@ def loader(context: RunContext, step_bytes: Callable[[], int], copies: Copies) -
     if key not in copies:
         if tree_bytes(split.arrays) > MAX_SHARE * (device_memory.free() - step_bytes()):
             return None
+        split.check()
         copies[key] = split.arrays, placement.replicate(split.arrays)
     _, arrays = copies[key]
     order = DataOrder(run.data, int(context.state.step), context.position)

@@ -57,7 +57,8 @@ class Stepper:
             step_bytes = self._share_steps(programs, rates)
         else:
             step_bytes = self._use_own_steps()
-        self._loaders = self._make_loaders(contexts, step_bytes, {} if copies is None else copies)
+        copies = {} if copies is None else copies
+        self._loaders = self._make_loaders(contexts, functools.cache(step_bytes), copies)
         self.next_count = step_loop.StepsPerCall(self._program.settings, self._loop).next_count
 
     def _use_own_steps(self) -> Callable[[], int]:
@@ -176,10 +177,8 @@ class Stepper:
             # A run that has ended stays in the stack, which is cheaper than compiling another.
             filler = next(iter(batches.values()))
             filled = self._padded([batches.get(i, filler) for i in range(len(self._runs))])
-            batch = (
-                batched.stack(filled) if _is_on_device(filler) else jax.tree.map(_on_host, *filled)
-            )
-            self._states, stacked = self._steps[0](self._states, batch, phase=phase)
+            stack = batched.stack if _is_on_device(filler) else _stack_on_host
+            self._states, stacked = self._steps[0](self._states, stack(filled), phase=phase)
             return stacked
         if self._loop:
             calls = [(self._states[i], own, *self._others[i]) for i, own in batches.items()]
@@ -218,8 +217,8 @@ def _is_on_device(batch: data.Batch) -> bool:
     return isinstance(jax.tree.leaves(batch)[0], jax.Array)
 
 
-def _on_host(*leaves: np.ndarray) -> np.ndarray:
-    return np.stack(leaves)
+def _stack_on_host(batches: Sequence[data.Batch]) -> data.Batch:
+    return jax.tree.map(lambda *leaves: np.stack(leaves), *batches)
 
 
 @determinism.jit

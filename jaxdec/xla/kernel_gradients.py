@@ -47,7 +47,7 @@ def _rewrite_equation(equation: core.JaxprEqn) -> core.JaxprEqn:
 
 
 def _is_kernel_gradient(equation: core.JaxprEqn) -> bool:
-    """Returns whether a convolution has feature groups, and else the form of a weight gradient."""
+    """Returns whether a convolution would be a weight gradient without its feature groups."""
     if equation.primitive is not lax.conv_general_dilated_p:
         return False
     params = equation.params
