@@ -6,13 +6,18 @@ run therefore calls this module's `jit` in place of `jax.jit`.
 
 import contextlib
 import functools
+import os
+import re
 import types
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
 
-from jaxdec.xla import compiler, internals
+from jaxdec.xla import compiler, deterministic_attention, internals
+
+_OPTION = "xla_gpu_deterministic_ops"
+_FLAG = re.compile(rf"--({_OPTION}|xla_gpu_exclude_nondeterministic_ops)(=(true|True|1))?(\s|$)")
 
 # The options of each open `required`. A run's threads share them, unlike a context variable.
 _required: list[tuple[tuple[str, Any], ...]] = []
@@ -50,6 +55,12 @@ def added() -> tuple[tuple[str, Any], ...]:
     return () if found and internals.is_tracing() else found
 
 
+def for_options(f: Callable[..., Any], chosen: compiler.Options) -> Callable[..., Any]:
+    """Returns `f` in the form in which XLA can compile it with the `chosen` options."""
+    is_deterministic = chosen.get(_OPTION) or _FLAG.search(os.getenv("XLA_FLAGS", ""))
+    return deterministic_attention.with_marked_kernels(f) if is_deterministic else f
+
+
 class jit:  # noqa: N801
     """Like `jax.jit`, but adds the deterministic options to calls within `required`."""
 
@@ -58,7 +69,8 @@ class jit:  # noqa: N801
     ):
         @functools.cache
         def jitted(items: tuple[tuple[str, Any], ...]) -> Any:
-            return jax.jit(f, compiler_options=dict(items) | (compiler_options or {}), **others)
+            chosen = dict(items) | (compiler_options or {})
+            return jax.jit(for_options(f, chosen), compiler_options=chosen, **others)
 
         self._jitted = jitted
         functools.update_wrapper(self, f, updated=())

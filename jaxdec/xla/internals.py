@@ -137,6 +137,13 @@ def cudnn_attention() -> list[tuple[core.Primitive, Callable[..., Any]]]:
     return [(p := getattr(module, name), mlir._lowerings[p].rule) for name in names]
 
 
+def cudnn_backward_kernel() -> tuple[core.Primitive, Callable[..., Any]]:
+    """Returns the primitive of attention's backward pass on one GPU, with JAX's lowering."""
+    from jax._src.cudnn import fused_attention_stablehlo as module
+
+    return module._dot_product_attention_bwd_p, module._dot_product_attention_bwd_cuda_lowering
+
+
 def bind_cpu_collectives(client: Any, address: str) -> None:
     """Makes Gloo listen at `address` instead of the hostname's, once JAX's backends start."""
     from jax._src.xla_bridge import make_cpu_client

@@ -26,6 +26,7 @@ from jaxdec.xla import (
     compiler,
     cpu_effort,
     cpu_rewrites,
+    determinism,
     donation,
     footprint,
     in_place,
@@ -337,7 +338,8 @@ class _NodeExecutables:
             return function(*[node] * self._halves.indices, *_node_slices(node, leaves, axes))
 
         taken = [*itertools.compress(self._shapes, self._halves.takes)]
-        return self._compile_once(jax.jit(alone, keep_unused=True).lower(NUMBER, taken), options)
+        jitted = jax.jit(determinism.for_options(alone, options), keep_unused=True)
+        return self._compile_once(jitted.lower(NUMBER, taken), options)
 
     @functools.cached_property
     def _stack(self) -> jax.stages.Compiled:

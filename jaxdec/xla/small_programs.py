@@ -8,6 +8,7 @@ from typing import Any
 
 import jax
 
+from jaxdec.xla import determinism
 from jaxdec.xla.compiler import IF_TINY, Options
 from jaxdec.xla.jaxprs import bytes_written, has_convolution
 from jaxdec.xla.per_node import cores
@@ -26,7 +27,7 @@ class SmallProgram:
     """
 
     def __init__(self, f: Callable[..., Any], platform: str, options: Options | None):
-        self._jitted = jax.jit(f, compiler_options=options)
+        self._jitted = determinism.jit(f, options)
         self._options = options
         self._is_cpu = platform == "cpu"
         self._compiled: dict[Hashable, Future[jax.stages.Compiled]] = {}

@@ -155,6 +155,7 @@ MODELS = {
     "windows": (functools.partial(GEMMA, remat=True), {}),
     "scanned windows": (functools.partial(GEMMA, scan_layers=True, remat=True), {}),
     "scanned, packed": (functools.partial(GEMMA, scan_layers=True), {"segments": SEGMENTS}),
+    "equal layers": (functools.partial(Gpt, (12,), 32, 2, remat=True, **SIZES), {}),
     "transformer": (WMT, PAIRS),
     "packed transformer": (functools.partial(WMT, remat=True), PACKED_PAIRS),
 }
@@ -194,7 +195,7 @@ def skip_without_masks(name):
 @pytest.mark.slow
 @pytest.mark.gpu("scanned windows")
 @pytest.mark.gpu("windows", "*packed", "*transformer", long=True)
-@pytest.mark.weekly("transformer", "scanned, packed")
+@pytest.mark.weekly("transformer", "scanned, packed", "equal layers")
 @pytest.mark.parametrize("name", MODELS)
 def test_simulated_nodes_get_the_gradients_of_xla(name):
     skip_without_masks(name)
@@ -246,6 +247,24 @@ def changes(name, flash_attention, **placement):
 def test_sharded_nodes_train_as_with_xla(name, placement):
     skip_without_masks(name)
     assert_close(changes(name, True, lift="mesh", **placement), changes(name, False), 0.03)
+
+
+@pytest.mark.slow
+@pytest.mark.gpu("vmap")
+@pytest.mark.gpu("node by node", "mesh", cards=4, long=True)
+@pytest.mark.parametrize(
+    "placement",
+    [
+        pytest.param(dict(lift="simulate"), id="vmap"),
+        pytest.param(dict(lift="simulate", vmapped=False), id="node by node"),
+        pytest.param(dict(lift="mesh", data=2), id="mesh"),
+    ],
+)
+def test_a_deterministic_run_can_have_equal_layers(placement):
+    if not ON_GPUS:
+        pytest.skip("only the compiler for GPUs has deterministic kernels")
+    found = changes("equal layers", True, deterministic=True, **placement)
+    assert_close(found, changes("equal layers", True, **placement), 0.03)
 
 
 @NEEDS_MASKS
