@@ -69,7 +69,7 @@ class Task:
         `jaxdec.each_node(load)`.
       test: The evaluation data, in any format of `train`, or None.
       scores: A function `scores(model)` that returns a dict of expensive metrics, such as BLEU. It
-        is called once, on the final mean model.
+        is called on the final mean model, and on the one that `KeepBest` has kept.
       trainable: An NNX filter that selects the parameters to train, such as `nnx.LoRAParam`. If
         None, all parameters are trained.
       validation: The data on which a sweep chooses its settings, in any format of `test`. Its

@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 import numpy as np
 
 from jaxdec import errors
+from jaxdec.config.task import VALIDATION
 
 
 class NodeReader(Protocol):
@@ -143,7 +144,8 @@ class EarlyStopping:
     It has no state of its own, so it works across a resume and can be shared by several runs.
 
     Attributes:
-      metric: The metric to watch.
+      metric: The metric to watch. The default is the loss on the validation data if the run has
+        any, and otherwise "eval/loss".
       patience: The run stops after this many evaluations in a row without improvement.
       min_delta: The smallest change that counts as an improvement.
       mode: Whether lower ("min") or higher ("max") is better. It can be omitted for a metric whose
@@ -161,7 +163,7 @@ class EarlyStopping:
       (30, 10)
     """
 
-    metric: str = "eval/loss"
+    metric: str | None = None
     patience: int = 3
     min_delta: float = 0.0
     mode: Mode | None = None
@@ -172,9 +174,10 @@ class EarlyStopping:
             raise errors.ConfigError(f"{self} needs patience >= 1 and min_delta >= 0")
 
     def __call__(self, progress: Progress) -> None:
+        metric = watched(self.metric, progress.history)
         # A kept model that was scored again may still have statistics of an earlier recalibration.
-        after = progress.outdated_until if self.metric.startswith("eval/") else -1
-        count = _since_best(progress, self.metric, self.mode, self.min_delta, after)
+        after = progress.outdated_until if metric.startswith("eval/") else -1
+        count = _since_best(progress, metric, self.mode, self.min_delta, after)
         if count is not None and count >= self.patience:
             progress.stop()
 
@@ -186,29 +189,40 @@ class KeepBest:
     `EarlyStopping` has an example.
 
     Attributes:
-      metric: The metric to watch.
+      metric: The metric to watch, with the same default as in `EarlyStopping`.
       mode: Whether lower ("min") or higher ("max") is better, as in `EarlyStopping`.
     """
 
-    metric: str = "eval/loss"
+    metric: str | None = None
     mode: Mode | None = None
 
     def __post_init__(self) -> None:
         _sign(self.metric, self.mode)
 
     def __call__(self, progress: Progress) -> None:
-        if _since_best(progress, self.metric, self.mode) == 0:
+        if _since_best(progress, watched(self.metric, progress.history), self.mode) == 0:
             progress.keep_model()
 
 
-def _sign(metric: str, mode: Mode | None) -> int:
+def watched(metric: str | None, recorded: Collection[str]) -> str:
+    """Returns `metric`, or else the default among the `recorded` metrics.
+
+    >>> watched(None, ["eval/loss", "eval/validation/loss"]), watched(None, ["eval/loss"])
+    ('eval/validation/loss', 'eval/loss')
+    """
+    losses = (x for x in recorded if x.startswith(f"eval/{VALIDATION}/") and x.endswith("/loss"))
+    return min(losses, default="eval/loss") if metric is None else metric
+
+
+def _sign(metric: str | None, mode: Mode | None) -> int:
     """Returns 1 if the metric should be minimized, and -1 if it should be maximized."""
-    if mode == "min" or (mode is None and metric.endswith("loss")):
+    name = watched(metric, ())
+    if mode == "min" or (mode is None and name.endswith("loss")):
         return 1
-    if mode == "max" or (mode is None and metric.endswith("accuracy")):
+    if mode == "max" or (mode is None and name.endswith("accuracy")):
         return -1
     raise errors.ConfigError(
-        f"mode={mode!r} does not say whether {metric!r} should fall or rise; use 'min' or 'max'"
+        f"mode={mode!r} does not say whether {name!r} should fall or rise; use 'min' or 'max'"
     )
 
 

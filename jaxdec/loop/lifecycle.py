@@ -19,7 +19,13 @@ from jaxdec.loop import divergence, idle_devices, introduction, messages, tuning
 from jaxdec.loop.data_order import DataOrder
 from jaxdec.loop.reporting import wandb_board
 from jaxdec.loop.reporting.callback_runner import CallbackRunner
-from jaxdec.loop.reporting.metrics import RunLog, history_of, logged_by_callbacks, with_null
+from jaxdec.loop.reporting.metrics import (
+    BEST_SCORES,
+    RunLog,
+    history_of,
+    logged_by_callbacks,
+    with_null,
+)
 from jaxdec.loop.results import model_files
 from jaxdec.loop.run_context import (
     Profiler,
@@ -84,7 +90,20 @@ def start_run(
         store.records = context.log.history
         store.kept = None if context.callbacks is None else context.callbacks.best
         if store.measured is not None:
-            _finish(store, store.measured, context.log)
+            _finish(store, store.measured | _best_scores(store, context), context.log)
+
+
+def _best_scores(store: Store, context: RunContext) -> dict[str, Any]:
+    """Returns the summary's entry with the scores of the kept model, unless that is the last."""
+    if context.callbacks is None or store.run.task.scores is None:
+        return {}
+    if store.folder is not None and store.run.settings.traits.has_workers:
+        kept = best.read(store.folder)  # Only the leader of asynchronous workers gets here.
+    else:
+        kept = store.read_best(store.folder)
+    if kept is None or kept.step == context.log.history[-1]["step"]:
+        return {}
+    return {BEST_SCORES: with_null(context.callbacks.final_scores(kept))}
 
 
 def _check(settings: Settings, folder: storage.Path | None) -> None:

@@ -257,7 +257,8 @@ class Reporter:
     ) -> None:
         """Runs the callbacks after an evaluation, and saves the run if they stop it or raise.
 
-        `save` replaces the saving of `state`. See `CallbackRunner` for `any_process`.
+        A run that stops also gets its final metrics. `save` replaces the saving of `state`. See
+        `CallbackRunner` for `any_process`.
         """
         if (callbacks := self.context.callbacks) is None:
             return
@@ -274,6 +275,15 @@ class Reporter:
                 save() if save else self.save(step, state, self.window.entries())
         if self.is_stopped:
             self.context.log.note(f"a callback stopped the run at step {step}")
+            settings = self._run.settings
+            # Peers train on until they have agreed on their last step.
+            is_missing = step != settings.steps and not settings.traits.uses_hub
+            if is_missing and (scores := self._final_scores(state)):
+                self.context.log.evaluation(step, scores)
+
+    def _final_scores(self, state: TrainState) -> dict[str, Any]:
+        with device_memory.explaining_function("scores"):
+            return self._run.evaluator.final_scores(self._evaluation, state)
 
     def mean_model(self, state: TrainState) -> tuple[Any, Any]:
         """Returns the parameters and batch statistics of the mean model."""
@@ -291,10 +301,11 @@ class Reporter:
         with device_memory.explaining_evaluation(self._run.evaluator):
             self._started = self._evaluation.start(*state.evaluated, self.step, weights)
 
-    def evaluate(self, step: int, state: TrainState, sent: float) -> None:
+    def evaluate(self, step: int, state: TrainState, sent: float, *, is_last: bool = False) -> None:
         """Evaluates `state`, and logs the metrics with `sent`, the bytes sent per node so far.
 
-        At the last step, it also computes the task's expensive final metrics, such as BLEU.
+        At the last step, it also computes the task's expensive final metrics, such as BLEU. With
+        `is_last`, an earlier step counts as that.
         """
         started, self._started = self._started, None
         with device_memory.explaining_evaluation(self._run.evaluator):
@@ -303,9 +314,8 @@ class Reporter:
                 scores = self._evaluation(*state.evaluated, step, weights)
             else:
                 scores = started()
-        if step == self._run.settings.steps:
-            with device_memory.explaining_function("scores"):
-                scores |= self._run.evaluator.final_scores(self._evaluation, state)
+        if is_last or step == self._run.settings.steps:
+            scores |= self._final_scores(state)
         if not self._run.settings.traits.is_one_program:  # Its processes may save separately.
             self._save_statistics(step, state)
         sent += self.context.bytes_offset

@@ -10,6 +10,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from jaxdec._typing import PyTree
 from jaxdec.data import Batch, Examples, prefetch, sources
 from jaxdec.data.dataset import sample
 from jaxdec.data.normalize import format_shapes
@@ -87,8 +88,13 @@ class Evaluator:
         """
         if self.scores is None:
             return {}
-        mean = evaluation.mean_model(*state.evaluated, self.program.node_weights(state))
-        scores = self.scores(self.program.model.bind(*mean, self.program.model.frozen))
+        weights = self.program.node_weights(state)
+        return self.scores_of(*evaluation.mean_model(*state.evaluated, weights))
+
+    def scores_of(self, params: PyTree, statistics: PyTree) -> dict[str, Any]:
+        """Returns `Task.scores` of one model, under the names with which they are logged."""
+        assert self.scores is not None
+        scores = self.scores(self.program.model.bind(params, statistics, self.program.model.frozen))
         return {f"eval/{name}": score for name, score in scores.items()}
 
     @functools.cached_property

@@ -136,16 +136,17 @@ class Outputs:
             step = max(step, self._step + 1)
         self._advance(step)
         self.save(step)
-        self._evaluate(step)
+        self._evaluate(step, is_last=True)
         never = sorted(set(range(self._context.run.settings.nodes)) - self._trained)
         if self._trained and never:
             print_warning(f"the run has ended without training on {_parts(never)} of each_node")
 
-    def _evaluate(self, step: int) -> bool:
+    def _evaluate(self, step: int, *, is_last: bool = False) -> bool:
         """Evaluates this peer's model, and returns whether a callback asks to stop."""
         state = self._replica.current
         self._evaluation.consensus_distance = self._replica.consensus_distance
-        self._reporter.evaluate(step, state, self._peer.result(self._peer.call(Member.traffic)))
+        sent = self._peer.result(self._peer.call(Member.traffic))
+        self._reporter.evaluate(step, state, sent, is_last=is_last)
         self.journal("evaluated", step=step)
         self._reporter.run_callbacks(step, state, save=lambda: self.save(step))
         return self._reporter.is_stopped

@@ -10,9 +10,10 @@ import numpy as np
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
+from jaxdec.config.task import Lines
 from jaxdec.distributed.placement import to_host
 from jaxdec.errors import PeerLostError, warn
-from jaxdec.loop.callbacks import Callback, KeepBest, NodeReader, Progress
+from jaxdec.loop.callbacks import Callback, KeepBest, NodeReader, Progress, watched
 from jaxdec.loop.reporting.metrics import (
     LOGGED,
     OF_NODES,
@@ -163,11 +164,11 @@ class CallbackRunner:
         That run may have had other test data or another loss, so the model is evaluated again, and
         logged at its own step. `read` is `Store.read_best`. All processes must call this.
         """
-        watched = [each.metric for each in self._callbacks if isinstance(each, KeepBest)]
-        if not watched or (kept := read(source, until)) is None:
+        metrics = [each.metric for each in self._callbacks if isinstance(each, KeepBest)]
+        if not metrics or (kept := read(source, until)) is None:
             return
         scores = self._evaluator.create()(*self._stacked(kept), kept.step)
-        if unknown := [metric for metric in watched if metric not in scores]:
+        if unknown := [name for each in metrics if (name := watched(each, scores)) not in scores]:
             warn(
                 f"result.best starts anew at step {until}, because {unknown[0]!r} cannot be "
                 f"computed for the best model of {source}; that model stays in its workdir"
@@ -192,11 +193,21 @@ class CallbackRunner:
                 self._keep(best.Best(kept.step, array_names.named_leaves(mean)))
             self._record(kept.step, evaluation(*stacked, kept.step), log.history)
 
+    def final_scores(self, kept: best.Best) -> dict[str, float]:
+        """Returns the numbers that `Task.scores` gives a kept model."""
+        model = shard_locally(self._arrays(kept), self._program.model_shards)
+        with device_memory.explaining_function("scores"):
+            scores = self._evaluator.scores_of(*model)
+        return {
+            k: np.asarray(x, float).tolist() for k, x in scores.items() if not isinstance(x, Lines)
+        }
+
+    def _arrays(self, kept: best.Best) -> tuple[PyTree, PyTree]:
+        model = self._program.model
+        return array_names.map_named(kept.arrays.get, (model.params, model.statistics))
+
     def _stacked(self, kept: best.Best) -> tuple[PyTree, PyTree]:
-        program = self._program
-        params, statistics = array_names.map_named(
-            kept.arrays.get, (program.model.params, program.model.statistics)
-        )
+        program, (params, statistics) = self._program, self._arrays(kept)
         params = program.placement.spread(params, program.state_specs.params)
         return params, program.placement.spread(statistics)
 
@@ -205,8 +216,8 @@ class CallbackRunner:
         for name in ("consensus_distance", "bytes_sent_per_node"):
             scores[name] = history.get(name, {}).get(step, np.nan)
         # The nodes' models of that step are gone, but a callback needs a score to start from.
-        watched = [getattr(each, "metric", None) for each in self._callbacks]
-        known = {k: x for k, x in scores.items() if k in watched or not k.endswith(OF_NODES)}
+        metrics = [getattr(each, "metric", None) for each in self._callbacks]
+        known = {k: x for k, x in scores.items() if k in metrics or not k.endswith(OF_NODES)}
         self._log.record(step, known)
 
     def _keep(self, kept: best.Best) -> None:

@@ -29,6 +29,7 @@ from jaxdec.workdir import events
 WEIGHTS = f"train/{WEIGHT}_nodes"  # A step's batch weights. They are not logged.
 OUTDATED = "outdated"  # It is 1 in the evaluations from before a change of the scoring.
 LOGGED = "from_callbacks"  # It is 1 in the records of `Progress.log`.
+BEST_SCORES = "best_scores"  # The entry of a summary with `Task.scores` of an earlier, kept model.
 OF_NODES = ("_nodes", "_node_mean", "_worst_tenth")  # Suffixes of the metrics of nodes' models.
 MUST_BE_FINITE = ("loss", "gradient_norm")  # Otherwise a step is skipped, or ends the run.
 SHOWN = {
@@ -393,8 +394,11 @@ class RunLog:
         """Returns the latest training loss, and the metrics of the latest evaluation."""
         losses = (x["train/loss"] for x in reversed(self.history) if "train/loss" in x)
         scores = {} if (loss := next(losses, None)) is None else {"train/loss": loss}
-        record = next(record for record in reversed(self.history) if "consensus_distance" in record)
-        return scores | {name: value for name, value in record.items() if name != "step"}
+        last = max(i for i, record in enumerate(self.history) if "consensus_distance" in record)
+        for i, record in enumerate(self.history[last:]):  # A run that stopped has added its scores.
+            if LOGGED not in record:
+                scores |= {k: x for k, x in record.items() if i == 0 or k.startswith("eval/")}
+        return {name: value for name, value in scores.items() if name != "step"}
 
     def _status_text(self, labels: Iterable[str]) -> str:
         return "  ".join(f"{label} {self._latest[label]:.4g}" for label in labels)

@@ -16,7 +16,7 @@ from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.distributed import script
 from jaxdec.errors import ConfigError
-from jaxdec.loop.reporting.metrics import history_of, with_nan
+from jaxdec.loop.reporting.metrics import BEST_SCORES, history_of, with_nan
 from jaxdec.loop.results import model_files
 from jaxdec.models.pure import Pure
 from jaxdec.models.pure import arrays as arrays_of
@@ -251,7 +251,7 @@ def with_best(result: Result, kept: Best | None) -> Result:
         best._records = [each for each in result._records if each["step"] <= kept.step]
         best.history = history_of(best._records)
         scores = {name: x[kept.step] for name, x in best.history.items() if kept.step in x}
-        best.summary = {"steps": kept.step} | scores
+        best.summary = {"steps": kept.step} | scores | with_nan(result.summary.get(BEST_SCORES, {}))
     return result
 
 
