@@ -18,12 +18,10 @@ from jaxdec.data.dataset import (
     NodeBatches,
     StepsPlan,
     prefetched,
-    sample,
 )
 from jaxdec.data.indexed import (
     ArraySource,
     Indexed,
-    InOrder,
     examples,
     known_length,
     merge_node_axis,
@@ -501,20 +499,3 @@ def _read_test(
             f"{name} yields no batch, so nothing is evaluated; is its iterator used up?"
         )
     return batches
-
-
-def tests(
-    test: Examples | list[Batch] | None,
-    size: int,
-    most: int | None,
-    budget: prefetch.Budget | None = None,  # noqa: PT028 (this is no test)
-    shards: int = 1,  # noqa: PT028
-) -> Iterable[Batch]:
-    """Returns the batches to evaluate on.
-
-    If `test` is already a list of batches, it is returned unchanged. Otherwise a `sample` of up to
-    `most` examples is grouped into batches of `size`. See `InOrder` for the other arguments.
-    """
-    if test is None or isinstance(test, list):
-        return test or ()
-    return InOrder(test if most is None else sample(test, most), size, budget, shards)

@@ -249,12 +249,15 @@ def _context(store: Store, console: Console) -> Iterator[RunContext]:
         to_wandb = wandb_board.wandb_logger(settings.wandb, folder, run.config, start)
     # Of asynchronous workers, only the leader knows all metrics.
     writes = store.is_owner if settings.traits.is_synchronous else is_first
+    pooling = run.program.objective.pooling
     with (
         to_wandb as board,
         stop_requests(run.data, checkpoints) as terminated,
         checkpoints,
         Profiler(folder, start + run.program.first_steps, settings.profile_steps) as trace,
-        RunLog(folder, settings.steps, console, start, board, quiet=not writes) as log,
+        RunLog(
+            folder, settings.steps, console, start, board, quiet=not writes, pooling=pooling
+        ) as log,
         no_gc_of_existing_objects(),
     ):
         introduction.tell(log, settings, start)

@@ -26,7 +26,7 @@ def of_run(run: Run) -> list[str]:
     has_shares = settings.config.node_microbatches is not None
     is_default = not settings.recalibrate_batches and settings.participation == 1
     applies = {
-        "test batches": is_recut and run.evaluator.coupled,
+        "test batches": is_recut and run.evaluator.has_other_than_means,
         "eval_examples": is_subset or (most and dataset.own_test_sets),
         "the nodes' weights": settings.has_masses and program.masses is not None,
         "unequal shares": has_shares and (named.gossips or named.delayed),

@@ -274,7 +274,7 @@ def _make_program(
 
 def _shared_evaluations(objective: Objective, memo: Memo) -> dict[Any, Any]:
     """Returns the cache of evaluations that all runs with this model and loss share."""
-    others = "pure", "metrics", "traces"
+    others = "pure", "metrics", "pooling", "traces"
     code = tuple(x for name, x in vars(objective).items() if name not in others)
     return memo.setdefault(code, {}, (objective.pure.params, objective.pure.frozen))
 
@@ -550,6 +550,7 @@ def _objective(
     if isinstance(task.model, sources.EachNode):
         task = dataclasses.replace(task, model=task.model.load(0))
     options: Any = {"seed": settings.seed, "trainable": task.trainable, "lazy": lazy}
+    options["has_only_means"] = settings.model_name is not None
     first_batch = functools.cache(lambda: _first_batch(settings, task, dataset, parts, nodes[0]))
 
     def trace(batch: data.Batch, **more: Any) -> Objective:

@@ -4,6 +4,7 @@ import collections
 import copy
 import dataclasses
 import functools
+import itertools
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -13,15 +14,20 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.data import Batch, Examples, prefetch, sources
 from jaxdec.data.dataset import sample
+from jaxdec.data.indexed import InOrder
 from jaxdec.data.normalize import format_shapes
-from jaxdec.run.evaluation import eval_batches
+from jaxdec.run.evaluation import drawing, eval_batches
 from jaxdec.run.evaluation.evaluate import Evaluation, NodeMetrics
 from jaxdec.run.evaluation.own_tests import OwnTests
 from jaxdec.run.evaluation.recalibration import pool_batches, rounds
 from jaxdec.run.evaluation.small_evaluation import SmallEvaluation
 from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
+from jaxdec.run.tasks import metric_kinds
+from jaxdec.run.tasks.metric_kinds import MetricKinds
 from jaxdec.workdir.state import TrainState
+
+_test_metrics = functools.partial(metric_kinds.find, train=False)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -42,13 +48,9 @@ class Evaluator:
 
     def create(self) -> Evaluation:
         """Returns the evaluation of the run's test data."""
-        program, settings, dataset = self.program, self.program.settings, self.data.dataset
+        program, dataset = self.program, self.data.dataset
         batches: dict[str, Any] = {k: self._test_batches(x) for k, x in dataset.test_sets.items()}
-        for name, own in dataset.own_tests(program.own_nodes):
-            if most := settings.eval_examples:
-                own = [each and sample(each, most) for each in own]
-            arguments = own, program.placement, self.rows, self._microbatch, self._test_budget
-            batches[name] = OwnTests(*arguments, is_coupled=self.coupled is not None)
+        batches |= {name: self._own_batches(x) for name, x in dataset.own_tests(program.own_nodes)}
         if not program.recalibrate_batches:
             return self._evaluation(batches)
         streams = self.data.streams()
@@ -75,8 +77,10 @@ class Evaluator:
     def rows(self) -> int:
         """The number of test examples that a node evaluates at a time."""
         program, replicas = self.program, self.program.placement.nodes_per_device
-        if self.coupled:
-            return program.settings.eval_batch or self.coupled.rows
+        if self._is_coupled:
+            return program.settings.eval_batch or eval_batches.coupled_rows(
+                self._kinds.bytes_per_row
+            )
         return program.settings.eval_batch or self._once(
             eval_batches.default_rows, self._microbatch, self._batch_shards, replicas
         )
@@ -97,15 +101,21 @@ class Evaluator:
         scores = self.scores(self.program.model.bind(params, statistics, self.program.model.frozen))
         return {f"eval/{name}": score for name, score in scores.items()}
 
+    @property
+    def has_other_than_means(self) -> bool:
+        """Whether some test metric is no mean over the examples."""
+        return self._is_coupled or self._kinds.pooling is not None
+
+    @property
+    def _is_coupled(self) -> bool:
+        return bool(self._kinds.coupled)
+
     @functools.cached_property
-    def coupled(self) -> eval_batches.CoupledBatches | None:
-        """The default test batches, if the metrics couple examples."""
+    def _kinds(self) -> MetricKinds:
         dataset = self.data.dataset
-        # The batches of an iterator are not resized.
-        has_examples = any(not isinstance(x, list) for x in dataset.test_sets.values())
-        if not (has_examples or dataset.own_test_sets):
-            return None
-        return self._once(eval_batches.coupled_batches, self._microbatch)
+        if not (dataset.test_sets or dataset.own_test_sets):
+            return MetricKinds(None)
+        return self._once(_test_metrics, self._microbatch)
 
     def _once(self, trace: Callable[..., Any], *arguments: Any) -> Any:
         """Returns `trace(objective, *arguments)`, which another run may have computed."""
@@ -117,7 +127,7 @@ class Evaluator:
     def _batch_shards(self) -> int:
         """The number of a node's devices, if they may change the size of a test batch, or 1."""
         settings = self.program.settings
-        is_fixed = self.program.placement.mesh is None or settings.eval_batch or self.coupled
+        is_fixed = self.program.placement.mesh is None or settings.eval_batch or self._is_coupled
         return 1 if is_fixed else settings.mesh.batch_shards
 
     @property
@@ -158,7 +168,30 @@ class Evaluator:
 
     def _test_batches(self, test: Examples | list[Batch]) -> Iterable[Batch]:
         most = self.program.settings.eval_examples
-        return sources.tests(test, self.rows, most, self._test_budget, self._batch_shards)
+        if isinstance(test, list):  # The batches of an iterator are not resized.
+            return drawing.from_batches(test) if self._draws_rows else test
+        examples = self._drawn(test if most is None else sample(test, most))
+        return InOrder(examples, self.rows, self._test_budget, self._batch_shards)
+
+    @property
+    def _draws_rows(self) -> bool:
+        """Whether it matters which examples share a batch, and the user has not arranged them."""
+        return self._is_coupled and not self._kinds.has_groups
+
+    def _drawn(self, examples: Examples) -> Examples:
+        return drawing.in_batches(examples, self.rows) if self._draws_rows else examples
+
+    def _own_batches(self, own: list[Examples | None]) -> OwnTests:
+        program, settings, joined = self.program, self.program.settings, None
+        if most := settings.eval_examples:
+            own = [each and sample(each, most) for each in own]
+        if self._is_coupled and len(own) == settings.nodes:
+            scored = own if settings.scored is None else itertools.compress(own, settings.scored)
+            if len(parts := [each for each in scored if each]) > 1:
+                joined = InOrder(self._drawn(drawing.Joined(parts)), self.rows, self._test_budget)
+        own = [each and self._drawn(each) for each in own]
+        arguments = own, program.placement, self.rows, self._microbatch, self._test_budget
+        return OwnTests(*arguments, coupled=self._kinds.coupled, joined=joined)
 
     def _evaluation(
         self,
@@ -173,7 +206,7 @@ class Evaluator:
         if make is Evaluation and program.is_small and node_metrics == "own":
             make = SmallEvaluation
         placement = program.placement
-        size = self.rows * self.coupled.bytes_per_row if self.coupled else 0
+        size = self.rows * self._kinds.bytes_per_row if self._is_coupled else 0
         if placement.nodes_per_device > max(1, eval_batches.SMALL_BYTES // max(1, size)):
             placement = dataclasses.replace(placement, vmapped=False)  # The nodes take turns.
         evaluation = make(
@@ -186,12 +219,13 @@ class Evaluator:
             node_metrics=node_metrics,
             weights_state=not program.pushes,
             scored=settings.scored,
+            pooling=self._kinds.pooling,
         )
         is_plain = make in (Evaluation, SmallEvaluation) and placement.mesh is None
         if not is_plain or recalibration or jax.tree.leaves(program.model.frozen):
             return evaluation
         options = repr(placement), node_metrics, program.pushes, repr(settings.config.scored_nodes)
-        key = make, *options, jax.config.values["jax_default_device"]
+        key = make, *options, self._kinds.pooling, jax.config.values["jax_default_device"]
         # The earlier one has the compiled functions.
         earlier = copy.copy(self.shared.setdefault(key, evaluation))
         earlier.test_sets = evaluation.test_sets

@@ -50,6 +50,7 @@ def make_gradient(
     copy of the parameters in their compute dtypes, so gossip can overwrite the originals.
 
     If the loss assigns to trained parameters, the metrics include the changes, under `ASSIGNED`.
+    They also include the sums of `Objective.pooling`.
 
     Args:
       objective: The model and its loss.
@@ -84,7 +85,7 @@ def make_gradient(
         if accumulate == 1:
             whole = (batch, key)
             outputs, statistics = _microbatch_gradient(
-                objective, copies, statistics, frozen, whole, None
+                objective, copies, statistics, frozen, whole, None, accumulate
             )
             return _cast_gradients(outputs, params), statistics, mixed
         count = None if shares is None else shares.count(axes)
@@ -96,7 +97,7 @@ def make_gradient(
             if mix is not None and mixes_in_loop:
                 mixed = mix(mixed, i, accumulate)
             outputs, statistics = _microbatch_gradient(
-                objective, copies, statistics, frozen, microbatch, total
+                objective, copies, statistics, frozen, microbatch, total, accumulate
             )
             return _sum(sums, outputs), statistics, mixed
 
@@ -269,6 +270,7 @@ def _microbatch_gradient(
     frozen: PyTree,
     microbatch: tuple[PyTree, jax.Array],
     total: jax.Array | None,
+    accumulate: int,
 ) -> tuple[tuple[Metrics, PyTree], PyTree]:
     """Returns a microbatch's (metrics, gradient) and the updated statistics.
 
@@ -279,8 +281,18 @@ def _microbatch_gradient(
 
     def loss_fn(params: PyTree, overwritten: PyTree) -> tuple[jax.Array, tuple[Metrics, PyTree]]:
         state = _replacing(statistics, overwritten)
-        value, metrics, changed = objective(params, state, frozen, *microbatch, train=True)
-        return value, (metrics, changed)
+
+        def call() -> tuple[jax.Array, Metrics, PyTree]:
+            return objective(params, state, frozen, *microbatch, train=True)
+
+        if (pooling := objective.pooling) is None:
+            value, metrics, changed = call()
+            return value, (metrics, changed)
+        (value, metrics, changed), sums = pooling.with_sums(call)
+        # In the log, a whole batch has the weight 1 by default.
+        sums = pooling.per_weight(sums, metrics.get(WEIGHT, 1 / accumulate))
+        sums = sums.astype(metrics[REPORTED].dtype)
+        return value, (metrics | dict(zip(pooling.scalar_names, sums, strict=True)), changed)
 
     def differentiate(scale: jax.Array | None) -> loss_scale.GradientResult:
         own = statistics.statistics if isinstance(statistics, StateWithAssignments) else statistics
@@ -379,4 +391,6 @@ def _zeros(objective: Objective, microbatches: Any, params: PyTree) -> tuple[Met
     metrics = {
         name: jnp.zeros_like(like, x.dtype, shape=()) for name, x in objective.metrics.items()
     }
+    if objective.pooling is not None:
+        metrics |= dict.fromkeys(objective.pooling.scalar_names, metrics[REPORTED])
     return metrics, jax.tree.map(lambda x: jnp.zeros_like(_widen(x)), params)

@@ -149,6 +149,12 @@ def bytes_of(values: Sequence[Any]) -> int:
     return sum(v.aval.size * getattr(v.aval.dtype, "itemsize", 4) for v in values)
 
 
+def intermediate_bytes(jaxpr: core.Jaxpr) -> int:
+    """Returns the total size of all intermediate arrays, as if none were fused or freed."""
+    results = (v for each in walk(jaxpr.eqns) for v in each.outvars)
+    return bytes_of([v for v in results if isinstance(v.aval, jax.core.ShapedArray)])
+
+
 def work_of(equation: core.JaxprEqn, flops_a_byte: float = 0) -> float:
     """Returns the FLOPs of the matrix products and convolutions in an equation.
 

@@ -14,6 +14,7 @@ import jaxdec
 from jaxdec.config.completion import complete_config, with_overrides
 from jaxdec.run.build import build
 from jaxdec.run.evaluation import eval_batches
+from jaxdec.run.tasks import metric_kinds
 from jaxdec.run.tasks.tracing import make_objective
 from jaxdec.trainer import arguments
 from tests.support.seeds import first_seed
@@ -25,15 +26,15 @@ W = np.float32([1, -2, 0.5])
 # Functions of the predictions and the labels.
 COUPLED = {
     "contrastive": lambda p, y: -jax.nn.log_softmax(jnp.outer(p, p + y)).diagonal().mean(),
-    "f1": lambda p, y: 2 * ((p > 0) * y).sum() / jnp.maximum((p > 0).sum() + y.sum(), 1),
-    "rmse": lambda p, y: jnp.sqrt(((p - y) ** 2).mean()),
     "centered": lambda p, y: ((p - p.mean()) * y).mean(),
     "largest": lambda p, y: p.max(),
     "ranks": lambda p, y: (jnp.argsort(p) * y).mean(),
     "neighbours": lambda p, y: (p * jnp.roll(y, 1)).mean(),
     "shuffled": lambda p, y: (p * y[(np.arange(len(y)) + 1) % len(y)]).mean(),
     "running": lambda p, y: jnp.cumsum(p).mean(),
-    "masked": lambda p, y: (p * y).sum() / jnp.maximum(y.sum(), 1),
+    "root of the size": lambda p, y: (p / np.sqrt(len(p))).sum() ** 2,
+    "shares": lambda p, y: (p * y / y.sum()).sum(),
+    "largest so far": lambda p, y: jax.lax.scan(lambda c, x: (jnp.maximum(c, x), 0), 0.0, p)[0],
     "gathered": lambda p, y: jax.nn.logsumexp(jax.lax.all_gather(p, "node", tiled=True)),
 }
 SEPARABLE = {
@@ -43,6 +44,9 @@ SEPARABLE = {
     "labels": lambda p, y: optax.softmax_cross_entropy_with_integer_labels(
         jnp.stack([p, -p], 1), y.astype(int)
     ).mean(),
+    "guarded": lambda p, y: ((p * y / (y.sum() + 1e-8)).sum(), {"weight": y.sum().astype(int)}),
+    "scaled": lambda p, y: (p * (1 / len(p))).sum(),
+    "scanned": lambda p, y: jax.lax.scan(lambda c, x: (c + x, 0), 0.0, p)[0] / len(p),
     "mapped": lambda p, y: jax.lax.map(jnp.tanh, p).mean(),
     "fixed size": lambda p, y: p.reshape(75).max(),
 }
@@ -59,8 +63,10 @@ def evaluate(metric, test, **fields):
 
 
 def plain_loop(metric, data, rows):
+    order = np.random.RandomState(1).permutation(len(data["y"]))
+
     def of_batch(first):
-        x, y = (data[name][first : first + rows] for name in "xy")
+        x, y = (data[name][np.sort(order[first : first + rows])] for name in "xy")
         return jax.vmap(metric, axis_name="node")((x @ W)[None], y[None])[0], len(y)
 
     scores, sizes = zip(*map(of_batch, range(0, len(data["y"]), rows)), strict=True)
@@ -70,7 +76,8 @@ def plain_loop(metric, data, rows):
 @pytest.mark.parametrize("name", COUPLED | SEPARABLE)
 def test_tracing_finds_the_losses_that_couple_examples(name):
     made = make_objective(W, loss_of((COUPLED | SEPARABLE)[name]), DATA)
-    assert (eval_batches.coupled_batches(made, DATA) is not None) == (name in COUPLED)
+    kinds = metric_kinds.find(made, DATA, train=False)
+    assert (bool(kinds.coupled), kinds.pooling, made.pooling) == (name in COUPLED, None, None)
 
 
 @pytest.mark.slow
@@ -79,7 +86,9 @@ def test_tracing_finds_the_losses_that_couple_examples(name):
 def test_the_built_in_tasks_keep_their_small_test_batches(name):
     config = complete_config(importlib.import_module(f"configs.{name}").get_config())
     run = build(with_overrides(config, lift="simulate"), abstract=True)
-    assert eval_batches.coupled_batches(run.program.objective, run.program.batches[-1]) is None
+    for train in (False, True):
+        kinds = metric_kinds.find(run.program.objective, run.program.batches[-1], train=train)
+        assert (kinds.pooling, kinds.coupled) == (None, set())
 
 
 @pytest.mark.slow
@@ -121,9 +130,17 @@ def test_a_node_does_not_gather_the_test_batches_of_others():
 
 def test_an_own_test_set_is_cut_only_at_eval_batch():
     own = [jax.tree.map(lambda x, n=n: x[:n], DATA) for n in (15, 35)]
-    found = evaluate(COUPLED["rmse"], jaxdec.each_node(own.__getitem__), nodes=2, eval_batch=20)
-    expected = [plain_loop(COUPLED["rmse"], each, 20) for each in own]
+    found = evaluate(COUPLED["ranks"], jaxdec.each_node(own.__getitem__), nodes=2, eval_batch=20)
+    expected = [plain_loop(COUPLED["ranks"], each, 20) for each in own]
     np.testing.assert_allclose(found["eval/loss_nodes"], expected, rtol=1e-5)
+
+
+def test_a_loss_that_pairs_neighbours_keeps_them_together():
+    def difference(p, y):
+        return jnp.diff(y.reshape(-1, 2)).max()
+
+    test = {"x": np.zeros((100, 3), "f"), "y": np.arange(100, dtype="f")}
+    assert evaluate(difference, test, nodes=2, eval_batch=20)["eval/loss"] == 1
 
 
 def test_eval_examples_is_one_random_subset_for_all_seeds():
@@ -137,5 +154,5 @@ def test_eval_examples_is_one_random_subset_for_all_seeds():
 
 def test_fit_logs_the_scores_of_the_final_model():
     fields = dict(train=DATA, optimizer=optax.sgd(0.1), nodes=2, steps=1, verbose=False)
-    result = jaxdec.fit(W, loss_of(COUPLED["rmse"]), scores=lambda w: {"sum": w.sum()}, **fields)
+    result = jaxdec.fit(W, loss_of(COUPLED["largest"]), scores=lambda w: {"sum": w.sum()}, **fields)
     assert result.summary["eval/sum"] == pytest.approx(result.model.sum())

@@ -97,10 +97,10 @@ class MpiEvaluation(Evaluation):
 
         return world.reduce((means(of_own), of_mean), combine)
 
-    def _of_all_nodes(self, sums: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
+    def _sum_over_all_nodes(self, sums: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
         def join(every: list[dict[str, np.ndarray]]) -> dict[str, np.ndarray]:
-            names, untested = max(every, key=len), np.zeros((2, 1))
-            return {k: np.hstack([each.get(k, untested) for each in every]) for k in names}
+            untested = {name: np.zeros_like(x) for name, x in max(every, key=len).items()}
+            return {k: np.hstack([each.get(k, x) for each in every]) for k, x in untested.items()}
 
         return self._world.reduce(sums, join)
 

@@ -8,15 +8,18 @@ from typing import IO, Any
 import numpy as np
 
 from jaxdec import storage
+from jaxdec._arrays import weighted_mean
 from jaxdec.engines.peers.evaluation import PeerEvaluation
 from jaxdec.engines.peers.replica import BaseLearner
 from jaxdec.errors import print_warning
 from jaxdec.loop.reporter import Reporter, due
+from jaxdec.loop.reporting.metrics import WEIGHTS
 from jaxdec.loop.run_context import RunContext
 from jaxdec.peers import options
 from jaxdec.peers.member import Member
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.records import HistoryEntry
+from jaxdec.run.tasks.objective import WEIGHT
 from jaxdec.storage import as_checkpoint_error
 
 JOURNAL = "rounds.jsonl"
@@ -90,11 +93,20 @@ class Outputs:
         self._logged = entry.step
         found: dict[str, Any] = {"peers": len(entry.nodes)}
         found |= self._speed(entry.examples_per_second)
-        for name in ("gradient_norm", *self._context.run.program.objective.metrics):
-            values = {node: x[name] for node, x in nodes.items() if name in x}
-            if values:
-                every = [values.get(node, np.nan) for node in range(max(nodes) + 1)]
+        objective = self._context.run.program.objective
+
+        def of_nodes(name: str, missing: float = np.nan) -> list[float]:
+            return [nodes.get(node, {}).get(name, missing) for node in range(max(nodes) + 1)]
+
+        for name in ("gradient_norm", *objective.metrics):
+            if name != WEIGHT and any(name in x for x in nodes.values()):
+                every = of_nodes(name)
                 found |= {f"train/{name}": np.nanmean(every), f"train/{name}_nodes": every}
+        if objective.pooling is not None:
+            found[WEIGHTS] = weights = of_nodes(WEIGHT, 0)
+            for name in objective.pooling.scalar_names:
+                found[f"train/{name}_nodes"] = every = of_nodes(name)
+                found[f"train/{name}"] = weighted_mean(every, weights)
         self._context.log.record(entry.step, found)
 
     def _speed(self, examples_per_second: float) -> dict[str, float]:

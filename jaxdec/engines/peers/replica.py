@@ -33,6 +33,7 @@ from jaxdec.peers.learner import PARTS, Arrays, Part
 from jaxdec.run.peer_step import make_peer_step
 from jaxdec.run.program import Program
 from jaxdec.run.tasks.objective import WEIGHT
+from jaxdec.run.tasks.pooling import SUMS
 from jaxdec.storage import as_checkpoint_error
 from jaxdec.workdir.state import TrainState
 from jaxdec.xla import determinism, memory
@@ -177,11 +178,13 @@ class BaseLearner(abc.ABC):
         self.clock.wait_for(self._pending)
         self._collect()
         weights = [each.get(WEIGHT, 1.0) for each in self._window]
-        return {
+        means = {
             name: float(weighted_mean([each[name] for each in self._window], weights))
             for name in (self._window[0] if self._window else ())
             if name != WEIGHT
         }
+        has_sums = any(name.startswith(SUMS) for name in means)
+        return means | ({WEIGHT: sum(weights)} if has_sums else {})
 
     @property
     def consensus_distance(self) -> float:

@@ -23,6 +23,7 @@ from jaxdec.distributed import job_file
 from jaxdec.distributed.placement import Placement
 from jaxdec.loop.reporting.optional_logger import OptionalLogger
 from jaxdec.run.tasks.objective import WEIGHT
+from jaxdec.run.tasks.pooling import SUMS, Pooling
 from jaxdec.storage import as_checkpoint_error, read_if_exists, write_whole
 from jaxdec.workdir import events
 
@@ -176,6 +177,8 @@ def means_by_worker(
     if not counts.all():
         batch_weights = np.where(counts, batch_weights, 0)
         found["skipped_steps"] = int(np.sum(~counts))
+    if any(name.startswith(SUMS) for name in metrics[0]):
+        found[WEIGHTS] = np.bincount(workers, batch_weights, count)
     for name in (name for name in metrics[0] if name != WEIGHT):
         values = np.array([float(each[name]) for each in metrics])
         weights = counts if name == "gradient_norm" else batch_weights
@@ -199,6 +202,7 @@ class RunLog:
       board: A function that also receives every record, such as a Weights & Biases logger.
       quiet: If True, this process writes no logs until `take_over` is called. Use it when another
         process writes the logs.
+      pooling: Computes training metrics from their sums, which are not logged.
 
     Attributes:
       history: All records so far.
@@ -215,8 +219,9 @@ class RunLog:
         start: int = 0,
         board: Callable[[dict[str, Any]], None] | None = None,
         quiet: bool = False,
+        pooling: Pooling | None = None,
     ):
-        self._folder = folder
+        self._folder, self._pooling = folder, pooling
         self._console = console
         self._board, self._tensorboard = board, OptionalLogger("TensorBoard's event file")
         self.quiet = quiet
@@ -315,7 +320,10 @@ class RunLog:
             counted = weights if scored is None else np.where(scored, weights, 0)
             metrics[name.removesuffix("_nodes")] = weighted_mean(values, counted)
             metrics[name] = weighted_mean(values, weights, axis=0)
-        self.record(step, metrics | {"examples_per_second": examples_per_second} | speed)
+        if self._pooling is not None:
+            shape = len(window), len(window[0]["train/loss_nodes"])
+            metrics[WEIGHTS] = np.broadcast_to(batch_weights, shape).sum(0)
+        self.record(step, metrics | {"examples_per_second": examples_per_second} | speed, scored)
 
     def note(self, message: str) -> None:
         """Prints an informational message or a non-fatal problem."""
@@ -340,8 +348,14 @@ class RunLog:
         if not (self.quiet or self._progress.is_shown):
             self.note(f"step {step}  {self._status_text(self._latest)}")
 
-    def record(self, step: int, metrics: Mapping[str, Any]) -> None:
-        """Logs metrics at `step`. Each is a scalar or a per-node list, which may contain None."""
+    def record(self, step: int, metrics: Mapping[str, Any], scored: Any = None) -> None:
+        """Logs metrics at `step`. Each is a scalar or a per-node list, which may contain None.
+
+        Training metrics with sums need `WEIGHTS`, each node's total. `scored` is as in `training`.
+        """
+        if self._pooling is not None and WEIGHTS in metrics:
+            metrics = _pooled(metrics, self._pooling, scored)
+        metrics = {name: x for name, x in metrics.items() if SUMS not in name}
         record: dict[str, Any] = {"step": step}
         if "train/loss" in metrics and (rate := self.learning_rate(step)) is not None:
             record["train/learning_rate"] = rate  # A metric of the user's loss may replace it.
@@ -402,6 +416,24 @@ class RunLog:
 
     def _status_text(self, labels: Iterable[str]) -> str:
         return "  ".join(f"{label} {self._latest[label]:.4g}" for label in labels)
+
+
+def _pooled(metrics: Mapping[str, Any], pooling: Pooling, scored: Any) -> dict[str, Any]:
+    """Returns training metrics with the values that their sums give."""
+
+    def column(name: str) -> np.ndarray:  # The steps before a resume may have other metrics.
+        missing = np.full(len(weights), np.nan)
+        of_nodes = np.asarray(metrics.get(f"train/{name}_nodes", missing), float)
+        return np.append(of_nodes, metrics.get(f"train/{name}", np.nan))
+
+    weights = np.asarray(metrics[WEIGHTS], float)
+    totals = np.append(weights, weights.sum(where=True if scored is None else scored))
+    sums = np.stack([column(name) for name in pooling.scalar_names], -1)
+    found = {k: x for k, x in metrics.items() if k != WEIGHTS}
+    for name, x in pooling.metrics(sums, totals, {k: column(k) for k in pooling.names}).items():
+        if f"train/{name}" in found:
+            found |= {f"train/{name}": x[-1], f"train/{name}_nodes": x[:-1]}
+    return found
 
 
 def _append(file: io.FileIO, content: bytes) -> None:

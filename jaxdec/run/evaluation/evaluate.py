@@ -23,6 +23,7 @@ from jaxdec.run.evaluation import own_tests, shared_tests
 from jaxdec.run.evaluation.eval_batches import row_count
 from jaxdec.run.evaluation.recalibration import recompute, unread_state
 from jaxdec.run.tasks.objective import REPORTED, WEIGHT, Objective
+from jaxdec.run.tasks.pooling import SUMS, Pooling
 from jaxdec.xla import determinism
 
 NodeMetrics = Literal["own", "mean", "none"]
@@ -52,6 +53,7 @@ class Evaluation:
       weights_state: Whether the nodes' weights also apply to their state, unlike push-sum's.
       scored: Whether each node counts in the nodes' mean scores and the consensus distance. The
         others must have the weight 0. With None, all count.
+      pooling: Computes the test metrics that are functions of sums.
     """
 
     def __init__(
@@ -66,8 +68,9 @@ class Evaluation:
         node_metrics: NodeMetrics = "own",
         weights_state: bool = False,
         scored: np.ndarray | None = None,
+        pooling: Pooling | None = None,
     ):
-        self._weights_state = weights_state
+        self._weights_state, self._pooling = weights_state, pooling
         self._scored: Any = slice(None) if scored is None else scored
         self._node_metrics = node_metrics
         self._placement, self._at_step = placement, objective.at_step
@@ -81,7 +84,14 @@ class Evaluation:
         ) -> dict[str, jax.Array]:
             # Every model and every evaluation uses the same random numbers.
             key = jax.random.fold_in(jax.random.key(0), number)
-            return objective(params, statistics, frozen, batch, key, train=False)[1]
+
+            def call() -> Any:
+                return objective(params, statistics, frozen, batch, key, train=False)
+
+            if pooling is None:
+                return call()[1]
+            (_, metrics, _), sums = pooling.with_sums(call)
+            return metrics | {SUMS: pooling.per_weight(sums, metrics.get(WEIGHT, row_count(batch)))}
 
         def isolated_scores(*arguments: PyTree) -> dict[str, jax.Array]:
             """Computes one node's test metrics as if it were the only node.
@@ -249,7 +259,7 @@ class Evaluation:
                 jax.block_until_ready(of_nodes[-1:])
                 of_mean += self._score_stacked(mean(), frozen, stacked, holders)
         else:
-            for group in _groups(batches, 1 if placement.mesh is None else placement.n):
+            for group in _groups(batches, self._group_size):
                 weights += [row_count(batch) for batch, _ in group]
                 specs = placement.row_specs(group[0][0]), REPLICATED
                 for numbered in group if scores_nodes else ():
@@ -289,7 +299,21 @@ class Evaluation:
             placed = placement.put_batch(batch), placement.replicate(np.uint32(number))
             pair = self._own_scores()((params, statistics), models, frozen, *placed)
             own_tests.add(sums, jax.tree.map(placement.fetch, pair), counts)
-        return own_tests.summary(self._sum_over_all_nodes(sums), self._scored)
+        found = own_tests.summary(self._sum_over_all_nodes(sums), self._scored, self._pooling)
+        if found and isinstance(batches, own_tests.OwnTests) and batches.joined is not None:
+            of_mean, rows = [], []
+            for group in _groups(batches.joined, self._group_size):
+                rows += [row_count(batch) for batch, _ in group]
+                specs = self._placement.row_specs(group[0][0]), REPLICATED
+                of_mean += jax.block_until_ready(self._score_mean(models, frozen, group, specs))
+            joined = self._weighted_means(of_mean, rows)
+            found |= {name: joined[name] for name in batches.coupled}
+        return found
+
+    @property
+    def _group_size(self) -> int:
+        """The number of batches on which the mean model is evaluated at once."""
+        return 1 if self._placement.mesh is None else self._placement.n
 
     def _sum_over_all_nodes(self, sums: own_tests.Sums) -> own_tests.Sums:
         """Returns the sums of all nodes of the run, given those of the placement's nodes."""
@@ -317,7 +341,7 @@ class Evaluation:
         return [{name: x[i, ...] for name, x in scores.items()} for i in holders]
 
     def _weighted_means(self, scores: _OfBatches, rows: Sequence[int]) -> dict[str, np.ndarray]:
-        """Averages each metric over the test batches.
+        """Averages each metric over the test batches, or computes it from their pooled sums.
 
         Batch i has the metrics `scores[i]` and contains `rows[i]` examples. Its weight in the
         average is `rows[i]`, or its metric named "weight" if the loss reports one.
@@ -330,10 +354,15 @@ class Evaluation:
             each.pop(WEIGHT, np.full_like(each[REPORTED], n))
             for each, n in zip(every, rows, strict=True)
         ]
-        return {
+        sums = [each.pop(SUMS) for each in every if SUMS in each]
+        found = {
             name: weighted_mean([each[name] for each in every], weights, axis=0)
             for name in (every[0] if every else {})
         }
+        if self._pooling is None or not sums:
+            return found
+        means = weighted_mean(sums, np.asarray(weights)[..., None], axis=0)
+        return found | self._pooling.metrics(means, np.sum(weights, 0), found)
 
 
 def with_node_means(

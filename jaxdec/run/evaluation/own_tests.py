@@ -1,7 +1,7 @@
 """Batches each node's own test set, and summarizes the nodes' metrics on these sets."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -15,9 +15,10 @@ from jaxdec.data.normalize import format_shapes
 from jaxdec.distributed.placement import Placement
 from jaxdec.errors import ConfigError
 from jaxdec.run.tasks.objective import REPORTED, WEIGHT
+from jaxdec.run.tasks.pooling import SUMS, Pooling
 
 # Each metric's weighted sum over batches, and under `WEIGHT` the sum of the weights. The shape is
-# [2, nodes], for each node's own model and for the mean model.
+# [2, nodes], for each node's own model and for the mean model. `SUMS` has a further axis.
 Sums = dict[str, np.ndarray]
 
 
@@ -34,7 +35,8 @@ class OwnTests:
       rows: The largest batch size.
       like: The shapes of a training batch, for a process whose nodes have no test data.
       budget: The processes and the memory for reading ahead.
-      is_coupled: Whether the metrics couple examples. Only a node's last batch is then smaller.
+      coupled: The metrics that couple examples. With any, only a node's last batch is smaller.
+      joined: Batches that mix the examples of all nodes, for the mean model's `coupled` metrics.
     """
 
     def __init__(
@@ -45,9 +47,10 @@ class OwnTests:
         like: PyTree,
         budget: prefetch.Budget,
         *,
-        is_coupled: bool,
+        coupled: Collection[str] = (),
+        joined: Iterable[PyTree] | None = None,
     ):
-        self._budget, self._is_coupled = budget, is_coupled
+        self._budget, self.coupled, self.joined = budget, coupled, joined
         self._own, self._nodes, self._rows = own, placement.own, rows
         self._sizes = placement.gather_own(np.array([len(each or ()) for each in own]))
         firsts = [each.take(np.zeros(1, int)) for each in own if each]
@@ -79,7 +82,7 @@ class OwnTests:
         left = self._sizes
         while most := int(left.max()):
             size = min(most, self._rows)
-            if (left % size).any() and not self._is_coupled:
+            if (left % size).any() and not self.coupled:
                 size = 1 << size.bit_length() - 1
             counts = np.where(left >= size, size, 0)
             yield self._sizes - left, counts
@@ -91,10 +94,13 @@ def add(sums: Sums, pair: Sequence[dict[str, np.ndarray]], counts: np.ndarray) -
     scores = {name: np.array([each[name] for each in pair], float) for name in pair[0]}
     weight = np.where(counts > 0, scores.get(WEIGHT, np.array([counts] * 2)), 0)
     for name, values in (scores | {WEIGHT: np.ones(())}).items():
-        sums[name] = sums.get(name, 0) + np.where(weight > 0, values, 0) * weight
+        own = weight[..., None] if name == SUMS else weight
+        sums[name] = sums.get(name, 0) + np.where(own > 0, values, 0) * own
 
 
-def summary(sums: Sums, scored: Any = slice(None)) -> dict[str, np.ndarray]:
+def summary(
+    sums: Sums, scored: Any = slice(None), pooling: Pooling | None = None
+) -> dict[str, np.ndarray]:
     """Returns the mean model's pooled metrics, and the nodes' with their mean and worst tenth.
 
     The worst nodes have the highest value of a loss, or the lowest of an accuracy. For any other
@@ -102,16 +108,23 @@ def summary(sums: Sums, scored: Any = slice(None)) -> dict[str, np.ndarray]:
     """
     if not sums or not sums[WEIGHT][0, scored].any():
         return {}
-    weight, found = np.where(sums[WEIGHT][0] > 0, sums[WEIGHT][0], np.nan), {}
-    is_tested = np.zeros(len(weight), bool)
-    is_tested[scored] = weight[scored] > 0
-    for name in sorted(sums.keys() - {WEIGHT}):
-        ranking = sums[name if name.endswith(("loss", "accuracy")) else REPORTED][0] / weight
+    of_nodes = _metrics({name: x[0] for name, x in sums.items()}, pooling)
+    found = _metrics({name: x[1, scored].sum(0) for name, x in sums.items()}, pooling)
+    is_tested = np.zeros(sums[WEIGHT].shape[1], bool)
+    is_tested[scored] = sums[WEIGHT][0, scored] > 0
+    for name, values in of_nodes.items():
+        ranking = of_nodes[name if name.endswith(("loss", "accuracy")) else REPORTED]
         order = np.argsort(ranking[is_tested] * (-1 if name.endswith("accuracy") else 1))
-        values = sums[name][0] / weight
-        found[name] = sums[name][1, scored].sum() / sums[WEIGHT][1, scored].sum()
         found[f"{name}_nodes"] = values
         found[f"{name}_node_mean"] = values[is_tested].mean()
         worst = order[-math.ceil(len(order) / 10) :]
         found[f"{name}_worst_tenth"] = values[is_tested][worst].mean()
-    return found
+    return dict(sorted(found.items()))
+
+
+def _metrics(sums: Sums, pooling: Pooling | None) -> dict[str, np.ndarray]:
+    weight = np.where(sums[WEIGHT] > 0, sums[WEIGHT], np.nan)
+    means = {name: x / weight for name, x in sums.items() if name not in (WEIGHT, SUMS)}
+    if pooling is None:
+        return means
+    return means | pooling.metrics(sums[SUMS] / weight[..., None], weight, means)

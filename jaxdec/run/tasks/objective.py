@@ -19,6 +19,7 @@ from jaxdec.models.adapters.base import by_name, pick_leaves, replace_leaves
 from jaxdec.models.pure import Pure
 from jaxdec.run.tasks import assignments
 from jaxdec.run.tasks.assignments import StateWithAssignments
+from jaxdec.run.tasks.pooling import Pooling
 from jaxdec.workdir import scale_state
 from jaxdec.xla import late_gather, meshless
 
@@ -60,6 +61,7 @@ class Objective:
       overwritten: The names of the state that its gradient replaces, such as FP8 scales.
       learned: The names of the state that is computed from batches, and on which the training loss
         depends, such as a codebook or a recurrent carry. BatchNorm's is not among them.
+      without_batches: The names of the state that no batch enters, such as an average of weights.
       advanced_keys: The names of the random keys and seeds in the state that training advances.
       conjugates: Whether the optimizer expects the conjugate of a complex gradient.
       has_infinite: Whether the trained parameters begin with infinite entries.
@@ -67,6 +69,7 @@ class Objective:
       scales_loss: Whether training uses a dynamic loss scale. See `loss_scale`.
       repeats_overflows: Whether a microbatch whose scaled gradient overflows is repeated.
       in_lockstep: Whether all nodes compute the same number of gradients, unlike in a line search.
+      pooling: Computes the training metrics that are functions of sums, if there are any.
       traces: If given, it keeps the jitted form of each `loss`, so that JAX traces it only once.
     """
 
@@ -79,6 +82,7 @@ class Objective:
     assigned_state: frozenset[str] = frozenset()
     overwritten: frozenset[str] = frozenset()
     learned: frozenset[str] = frozenset()
+    without_batches: frozenset[str] = frozenset()
     advanced_keys: frozenset[str] = frozenset()
     conjugates: bool = False
     has_infinite: bool = False
@@ -86,6 +90,7 @@ class Objective:
     scales_loss: bool = False
     repeats_overflows: bool = False
     in_lockstep: bool = True
+    pooling: Pooling | None = None
     traces: dict[Any, Callable[..., Any]] | None = None
 
     @property
@@ -98,7 +103,7 @@ class Objective:
     def batch_statistics(self) -> set[str]:
         """The names of the state that `recalibrate_batches` recomputes."""
         others = self.assigned_state | self.overwritten | self.learned | self.advanced_keys
-        return by_name(self.pure.statistics).keys() - others
+        return by_name(self.pure.statistics).keys() - others - self.without_batches
 
     def state_shapes(self, names: Collection[str]) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and dtypes of the named arrays of the state."""

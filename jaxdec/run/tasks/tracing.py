@@ -23,7 +23,7 @@ from jaxdec.models.adapters import flax_linen
 from jaxdec.models.adapters.base import by_name, is_key, is_overwritten, pick_leaves, replace_leaves
 from jaxdec.models.pure import take_apart
 from jaxdec.models.stored_weights import StoredWeight, read_stored
-from jaxdec.run.tasks import assignments, learned_state, seed_state
+from jaxdec.run.tasks import assignments, learned_state, metric_kinds, seed_state
 from jaxdec.run.tasks.assignments import ASSIGNED
 from jaxdec.run.tasks.objective import (
     RETURNED_STATE,
@@ -47,6 +47,7 @@ def make_objective(
     trainable: Any = None,
     lazy: bool = False,
     first_batch: Callable[[], PyTree] | None = None,
+    has_only_means: bool = False,
 ) -> Objective:
     """Builds an `Objective`, and traces it to check that the model, loss and batch fit together.
 
@@ -59,6 +60,7 @@ def make_objective(
       lazy: Whether to keep parameters off the devices. Existing ones are copied to the host, and
         new ones are not initialized until they are needed.
       first_batch: Reads the batch for a Linen module whose initial variables depend on it.
+      has_only_means: Whether all metrics are known to be means, which saves a trace.
 
     Raises:
       ConfigError: The model has no trainable parameters, or the loss is not a scalar.
@@ -87,7 +89,7 @@ def make_objective(
         first_batch=first_batch,
     )
     try:
-        return dataclasses.replace(trace(spans_nodes=False), takes_step=takes_step(loss))
+        found = trace(spans_nodes=False)
     except NameError as error:
         unbound = re.search(r"unbound axis name: ([^\s.]+)", str(error))
         if unbound is None:
@@ -99,7 +101,11 @@ def make_objective(
                 "each node's own batch (in Equinox, call the model under "
                 f"jax.vmap(..., axis_name={unbound[1]!r}))"
             ) from error
-    return dataclasses.replace(trace(spans_nodes=True), takes_step=takes_step(loss))
+        found = trace(spans_nodes=True)
+    found = dataclasses.replace(found, takes_step=takes_step(loss))
+    if has_only_means:
+        return found
+    return dataclasses.replace(found, pooling=metric_kinds.find(found, batch, train=True).pooling)
 
 
 def is_evaluated_at_random(found: Objective, loss: Callable[..., Any], batch: PyTree) -> bool:
@@ -245,6 +251,7 @@ def _inspect_loss(found: Objective, batch: PyTree) -> Objective:
     overwritten = frozenset(filter(is_overwritten, old))
     others = old.keys() - overwritten - adapter.batch_norms - adapter.key_types.keys()
     changes = {name: (old[name], new[name]) for name in others}
+    examples = jax.tree.leaves(examples)
     return dataclasses.replace(
         found,
         pure=pure._replace(statistics=_like_after_a_step(pure.statistics, after)),
@@ -252,7 +259,8 @@ def _inspect_loss(found: Objective, batch: PyTree) -> Objective:
         product_dtypes=flops.product_dtypes(jaxpr),
         assigned=frozenset(name for name, (x, y) in pairs.items() if x is not y),
         overwritten=overwritten,
-        learned=learned_state.find(jaxpr, value, changes, jax.tree.leaves(examples)),
+        learned=learned_state.find(jaxpr, value, changes, examples),
+        without_batches=learned_state.without_batches(jaxpr, changes, examples),
         advanced_keys=frozenset(name for name in seeds if kept[name] is not old[name]),
     )
 
