@@ -434,6 +434,16 @@ def _with_order(settings: Settings) -> Settings:
     )
 
 
+def with_loss_weights(settings: Settings, weights: tuple[float, ...]) -> Settings:
+    """Returns the settings of a run that begins to mix by `weights` while it trains."""
+    weighted = dataclasses.replace(settings, loss_weights=weights)
+    if settings.has_masses:
+        return weighted
+    if settings.graphs is None:
+        return _balanced(weighted)
+    return _with_function(weighted, settings.graphs.function)
+
+
 def _balanced(settings: Settings) -> Settings:
     """Makes the graph undirected if nodes can be absent or count unequally.
 

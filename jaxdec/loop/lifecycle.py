@@ -15,7 +15,13 @@ from jaxdec.config import factories, ignored, stable_graphs
 from jaxdec.config.settings import Settings
 from jaxdec.console import is_silenced, screen
 from jaxdec.errors import ConfigError, warn, warn_on_failure
-from jaxdec.loop import divergence, idle_devices, introduction, messages, tuning_checks
+from jaxdec.loop import (
+    divergence,
+    idle_devices,
+    introduction,
+    messages,
+    tuning_checks,
+)
 from jaxdec.loop.data_order import DataOrder
 from jaxdec.loop.reporting import wandb_board
 from jaxdec.loop.reporting.callback_runner import CallbackRunner
@@ -34,9 +40,10 @@ from jaxdec.loop.run_context import (
     stop_requests,
 )
 from jaxdec.loop.store import Store
+from jaxdec.loop.weight_revision import WeightRevision
 from jaxdec.models.gpt import Gpt
 from jaxdec.models.transformer import Transformer
-from jaxdec.run import device_memory
+from jaxdec.run import device_memory, loss_weights
 from jaxdec.run.optimizer import hierarchy, muon_run
 from jaxdec.run.processes import Processes
 from jaxdec.run.program import Program
@@ -227,23 +234,19 @@ def _hierarchy_note(program: Program) -> str | None:
 def _context(store: Store, console: Console) -> Iterator[RunContext]:
     """Finds the run's starting state, and opens its logs and checkpoints."""
     run, folder, settings = store.run, store.folder, store.run.settings
-    state, window, sent, position = store.start(functools.partial(console.print, soft_wrap=True))
+    note = functools.partial(console.print, soft_wrap=True)
+    state, window, sent, position, revised = store.start(note)
     start, checkpoints, is_first = int(state.step), store.checkpoints, run.processes.is_first
     if is_first:
         _warn_if_never_exchanged(settings, settings.steps)
         ignored.warn(settings.config)
+    revision = WeightRevision(run, start, revised) if loss_weights.are_revised(run) else None
+    run = revision.run if revision else run
     # Steps before a restore or a resize may have sent more or fewer bytes than this run's.
     offset = 0 if sent is None else round(sent - run.traffic.bytes_until(start))
     if isinstance(checkpoints, Checkpoints):
         order = DataOrder(run.data, start, position)
-        checkpoints.describe = lambda step: {
-            "bytes_sent": run.traffic.bytes_until(step) + offset,
-            "paths": model_files.ambiguous_paths(run.program.model),
-            "data": order.position(step)._asdict() if settings.traits.is_synchronous else None,
-            "pushes": run.program.pushes,
-            "masses": None if run.program.masses is None else run.program.masses.tolist(),
-            **_shares(run.program),
-        }
+        checkpoints.describe = functools.partial(_describe, run, order, offset, revision)
     to_wandb: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
     if settings.wandb is not None and folder is not None and is_first:
         to_wandb = wandb_board.wandb_logger(settings.wandb, folder, run.config, start)
@@ -284,7 +287,27 @@ def _context(store: Store, console: Console) -> Iterator[RunContext]:
             bytes_offset=offset,
             position=position,
             non_finite=divergence.non_finite(state, settings.scored),
+            revision=revision,
         )
+    store.run = revision.run if revision else store.run
+
+
+def _describe(
+    run: Run, order: DataOrder, offset: float, revision: WeightRevision | None, step: int
+) -> dict[str, Any]:
+    """Returns what the checkpoint of `step` records besides the state."""
+    if revision is not None:
+        run, offset = revision.run, offset + revision.bytes_offset
+    masses = run.program.masses
+    return {
+        "bytes_sent": run.traffic.bytes_until(step) + offset,
+        "paths": model_files.ambiguous_paths(run.program.model),
+        "data": order.position(step)._asdict() if run.settings.traits.is_synchronous else None,
+        "pushes": run.program.pushes,
+        "masses": None if masses is None else masses.tolist(),
+        **_shares(run.program),
+        **({} if revision is None else {loss_weights.REVISION: revision.describe()}),
+    }
 
 
 def _shares(program: Program) -> dict[str, list[int]]:

@@ -43,6 +43,8 @@ class Lockstep:
         scope: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,
     ):
         self.reporters, self.stepper, self.scope = reporters, stepper, scope
+        self._feeder = stepper  # It goes on loading the batches if another takes the steps.
+        self._runs = [reporter.context.run for reporter in reporters]
         self.step = self._start = reporters[0].step
         run = reporters[0].context.run
         self._steps = run.settings.steps
@@ -61,13 +63,13 @@ class Lockstep:
 
     @property
     def is_due(self) -> bool:
-        """Whether a run logs, evaluates or saves after the latest steps."""
-        return any(any(reporter.due) for reporter in self.active.values())
+        """Whether a run logs, evaluates, saves or revises its weights after the latest steps."""
+        return any(any(reporter.due) or reporter.revises for reporter in self.active.values())
 
     def advance(self) -> int:
         """Starts the next steps, and returns how many all runs take together."""
         stepper, step, first = self.stepper, self.step, next(iter(self.active.values()))
-        count = 1 if first.context.terminated.is_set() else stepper.next_count(step)
+        count = 1 if first.context.terminated.is_set() else self._feeder.next_count(step)
         batches = {}
         with self._stopping_together(first.context.terminated):
             for i, reporter in self.active.items():
@@ -119,6 +121,23 @@ class Lockstep:
             waited, host = delays.max(axis=0).tolist()
             with self._may_end(i):
                 reporter.record(waited, functools.partial(self.stepper.state, i), host)
+        self._follow_revisions()
+
+    def _follow_revisions(self) -> None:
+        """Takes further steps with masses, once the nodes of some run count unequally."""
+        revisions = [reporter.context.revision for reporter in self.reporters]
+        if all(x is None or x.run is run for x, run in zip(revisions, self._runs, strict=True)):
+            return
+        contexts = []
+        with self.scope():
+            for i, (reporter, revision) in enumerate(zip(self.reporters, revisions, strict=True)):
+                assert revision is not None
+                if revision.run is self._runs[i]:  # The runs share their phases.
+                    revision.use((), always=True)
+                    reporter.follow_revision()
+                changes: Any = {"run": revision.run, "state": self.stepper.state(i)}
+                contexts.append(dataclasses.replace(reporter.context, **changes))
+            self._runs, self.stepper = [x.run for x in contexts], Stepper(contexts)
 
     def report(self, *, stops: bool) -> None:
         """Evaluates and saves the runs if that is due, or if they stop. Call `record` first."""
@@ -173,7 +192,7 @@ class Lockstep:
 
     def _load(self, run: int, count: int) -> data.Batch:
         with self.reporters[run].context.terminated.interruptible(self.step):
-            return self.stepper.load(run, self.step, count)
+            return self._feeder.load(run, self.step, count)
 
     def _fetch_metrics(self) -> None:
         if self._pending is not None:

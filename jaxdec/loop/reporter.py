@@ -183,6 +183,7 @@ class Reporter:
         self.failures.check_steps(entries, self.step)
         if get_state is not None and self.failures.needs_state:
             self.failures.check_state(get_state(), self.step)
+        self._count_weights(self.step, entries)
         if self.due.logs:
             tally, rate = self.clock.end_lap()
             if data_wait_seconds is not None:
@@ -192,6 +193,21 @@ class Reporter:
             speed = self.context.throughput.lap(tally, rate)
             self.context.log.training(self.step, entries, scored=self._run.settings.scored, **speed)
             self.window.clear()
+
+    @property
+    def revises(self) -> bool:
+        """Whether `record` revises the nodes' weights after the latest step."""
+        return self.context.revision is not None and self.context.revision.is_due(self.step)
+
+    def _count_weights(self, step: int, entries: Entries) -> None:
+        if (revision := self.context.revision) is not None:
+            revision.count(step, entries)
+            self.follow_revision()
+
+    def follow_revision(self) -> None:
+        """Reports on the run that mixes by the revised weights, if there is one."""
+        if (revision := self.context.revision) is not None and revision.run is not self._run:
+            self._run, self.traffic = revision.run, revision.run.traffic
 
     def save_and_evaluate(self, state: TrainState, sent: float, stops: bool) -> None:
         """Saves `state` if a checkpoint is due, and evaluates it if an evaluation is due.
@@ -318,7 +334,8 @@ class Reporter:
             scores |= self._final_scores(state)
         if not self._run.settings.traits.is_one_program:  # Its processes may save separately.
             self._save_statistics(step, state)
-        sent += self.context.bytes_offset
+        revision = self.context.revision
+        sent += self.context.bytes_offset + (revision.bytes_offset if revision else 0)
         self.context.log.evaluation(step, scores | {"bytes_sent_per_node": sent})
 
     def save(self, step: int, state: TrainState, window: Entries) -> None:
@@ -328,6 +345,7 @@ class Reporter:
           TrainingDivergedError: The state is not finite. It is not saved.
         """
         self.failures.check_state(state, step)
+        self._count_weights(step, window)
         self._write(step, state, window)
 
     def _write(self, step: int, state: TrainState, window: Entries) -> None:

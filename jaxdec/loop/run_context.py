@@ -29,6 +29,7 @@ from jaxdec.loop.divergence import NonFinite
 from jaxdec.loop.reporting.callback_runner import CallbackRunner
 from jaxdec.loop.reporting.metrics import RunLog
 from jaxdec.loop.reporting.throughput import Throughput
+from jaxdec.loop.weight_revision import WeightRevision
 from jaxdec.run.run import Run
 from jaxdec.run.run_data import RunData
 from jaxdec.storage import as_checkpoint_error
@@ -61,6 +62,7 @@ class RunContext:
       bytes_offset: What to add to the bytes sent, if earlier steps had another graph or schedule.
       position: How much of the data the run has used, if it starts from a checkpoint.
       non_finite: The arrays of `state` that are not finite, such as masks. They may stay so.
+      revision: Revises the nodes' weights, if the run does that. It may replace `run`.
     """
 
     run: Run
@@ -76,6 +78,7 @@ class RunContext:
     bytes_offset: float = 0.0
     position: DataPosition | None = None
     non_finite: NonFinite = dataclasses.field(default_factory=dict)
+    revision: WeightRevision | None = None
 
     @functools.cached_property
     def throughput(self) -> Throughput:

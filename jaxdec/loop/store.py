@@ -42,6 +42,7 @@ class StartingPoint(NamedTuple):
     window: Window  # The restored metrics that are not logged yet.
     bytes_sent: float | None = None  # Per node so far, if the checkpoint says.
     position: data_order.DataPosition | None = None  # In the data, if there is a checkpoint.
+    revision: dict[str, Any] | None = None  # The state of a `WeightRevision`, if one was saved.
 
 
 class Store:
@@ -173,7 +174,8 @@ class Store:
         return start
 
     def _start_from(self, saved: Saved, state: TrainState, window: Window) -> StartingPoint:
-        return StartingPoint(state, window, saved.log().get("bytes_sent"), self._position(saved))
+        sent, revision = (saved.log().get(name) for name in ("bytes_sent", loss_weights.REVISION))
+        return StartingPoint(state, window, sent, self._position(saved), revision)
 
     def _position(self, saved: Saved) -> data_order.DataPosition:
         # Asynchronous engines record no position.

@@ -14,7 +14,7 @@ from ml_collections import ConfigDict
 from jaxdec import data, limits, nodes
 from jaxdec._typing import PyTree
 from jaxdec.config import communication, factories, reads, sharing, validate
-from jaxdec.config.settings import BuiltinData, Settings, resolve, resolve_data
+from jaxdec.config.settings import BuiltinData, Settings, resolve, resolve_data, with_loss_weights
 from jaxdec.config.task import VALIDATION, Task, load
 from jaxdec.console import screen
 from jaxdec.data import sources
@@ -377,6 +377,18 @@ def _with_hierarchy(
         algorithm=algorithm,
         placement=_place(settings, devices),
     )
+
+
+def with_masses(run: Run) -> Run:
+    """Returns a copy of a run whose step takes the nodes' masses, and has the same state."""
+    program = run.program
+    settings = with_loss_weights(run.settings, (1.0,) * run.settings.nodes)
+    gossip = _gossip(settings, program.objective, program.placement, program.gossip.specs)
+    algorithm = dataclasses.replace(program.algorithm, settings=settings, found=None)
+    if algorithm.has_method:  # What its steps send may depend on the graph.
+        own = algorithm.own, program.objective, gossip, algorithm.own_outer, program.batch_shapes
+        algorithm = make_algorithm(settings, *own)
+    return run.with_program(settings=settings, gossip=gossip, algorithm=algorithm, template=None)
 
 
 def _check_host_memory(program: Program) -> None:

@@ -146,7 +146,7 @@ class Program:
         """Whether the optimizer gossips on a graph that is only column-stochastic."""
         return self.topology.column_stochastic or self.algorithm.pattern.pushes
 
-    @functools.cached_property
+    @property
     def masses(self) -> np.ndarray | None:
         """How much each node counts, unless all count equally. All processes ask together."""
         sizes = np.ones(self.settings.nodes)

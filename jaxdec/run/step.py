@@ -13,6 +13,7 @@ from jaxdec._typing import PyTree
 from jaxdec.algorithms.keywords import FUNCTIONS, NODE_KEY, STEP, node_key
 from jaxdec.gossip import Gossip, PrecomputedGossip
 from jaxdec.models.adapters.base import by_name, replace_leaves
+from jaxdec.run import plateau
 from jaxdec.run.gradient import VALUE, Interleave, Mix, make_gradient, make_value_fn
 from jaxdec.run.shares import Shares
 from jaxdec.run.tasks.assignments import ASSIGNED
@@ -80,6 +81,7 @@ def make_node_step(
     shares: Shares | None = None,
     may_search: bool = False,
     identity: np.uint32 | None = None,
+    mass: jax.Array | None = None,
 ) -> NodeStep:
     """Returns a function that runs one node's training step.
 
@@ -105,6 +107,7 @@ def make_node_step(
         If the loss reports no "weight", that is the node's share.
       may_search: Whether `tx` may call "value_fn" in a loop or branch that differs between nodes.
       identity: The index of the node, if the mapped axes do not enumerate all nodes.
+      mass: A factor on this node's weight in the mean loss, which `reduce_on_plateau` gets.
     """
     sharing: Any = {"shares": shares, "axes": axes}
     if objective.assigned or objective.has_infinite or MODEL_STATE in extra_args:
@@ -157,6 +160,9 @@ def make_node_step(
         extra = {"phase": phase, "key": shared} | {name: offered[name] for name in extra_args}
         if isinstance(objective, MeshObjective) and objective.orders_products:
             update = with_sequential_products(update)
+        if "value" in extra and plateau.names(state.opt_state) and jax.lax.axis_size(axes) > 1:
+            weight = metrics.get(WEIGHT) if mass is None else mass * metrics.get(WEIGHT, 1)
+            update = plateau.with_mean_loss(update, axes, weight)
         updates, opt_state = update(grads, state.opt_state, params, **extra)
         if MODEL_STATE in extra_args:
             updates, exchanged = updates

@@ -146,7 +146,7 @@ class Changing:
         sums: tuple[str, ...],
         symmetric: bool,
     ):
-        self._function, self._sums, self._symmetric = function, sums, symmetric
+        self.function, self._sums, self._symmetric = function, sums, symmetric
         self.n, self.count = n, count
         self._digests: dict[int, bytes] = {}
         self._first: Any = None
@@ -154,7 +154,7 @@ class Changing:
 
     def matrix(self, step: int) -> scipy.sparse.csr_array:
         """Returns the mixing matrix of a round."""
-        graph = self._function(step)
+        graph = self.function(step)
         self._first = self._first if step else graph
         array_files.row_labels([self._first, graph])  # It refuses another order.
         matrix, named = as_matrix(graph, step), f"topology({step})"

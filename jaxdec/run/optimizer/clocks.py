@@ -18,6 +18,7 @@ from jaxdec._typing import PyTree
 from jaxdec.errors import warn
 from jaxdec.gossip import Gossip
 from jaxdec.models.adapters.base import by_name, name_of
+from jaxdec.run import plateau
 from jaxdec.run.optimizer.algorithm import Algorithm, TracedOptimizer
 from jaxdec.workdir.state import TrainState, state_shapes
 from jaxdec.xla import determinism
@@ -33,7 +34,7 @@ def unless_absent(
 
     `counters` are the clocks that `method_counters` has found.
     """
-    clocks = {*_by_their_names(new.opt_state), *counters}
+    clocks = {*_by_their_names(new.opt_state), *counters, *plateau.names(new.opt_state)}
     kept = jax.tree.map(functools.partial(jnp.where, is_present), new, old)
     opt_state = jax.tree.map_with_path(
         lambda path, x, y: x if name_of(path) in clocks else y, new.opt_state, kept.opt_state

@@ -22,10 +22,13 @@ from jaxdec.run.optimizer.chosen_rounds import GossipCall
 from jaxdec.run.optimizer.phases import LEAST_STEPS, Pattern
 from jaxdec.run.step import NodeStep
 from jaxdec.run.tasks.objective import WEIGHT
+from jaxdec.run.tasks.pooling import SUMS
 from jaxdec.topology import blocks
 from jaxdec.topology.blocks import Edges
 from jaxdec.workdir.state import TrainState
 
+# The metric with the batch's own weight, without the node's mass. Like all sums, it is not logged.
+BATCH_WEIGHTS = f"train/{SUMS}{WEIGHT}_nodes"
 _PRESENCE = 2**31  # Sets this random stream apart from the data's, [seed, node, ...].
 # A smaller weight does not make the rounding of lossy messages coarser still.
 _LEAST_WEIGHT = 2**-8
@@ -75,10 +78,19 @@ class DynamicRounds:
         self._sizes = functools.cache(sizes)
         self._is_fedavg = settings.outer.name == "fedavg"
         self._latest: dict[int, tuple[int, EdgeArrays]] = {}  # A round and its graph, by period.
+        self._revised: np.ndarray | None = None
 
-    @functools.cached_property
+    def revise(self, weights: Sequence[float]) -> None:
+        """Replaces the masses. The first call must come before the step is traced."""
+        self._revised = np.array(weights)
+
+    @property
     def masses(self) -> np.ndarray:
         """How much each node's loss counts, whether or not the node is present."""
+        return self._first_masses if self._revised is None else self._revised
+
+    @functools.cached_property
+    def _first_masses(self) -> np.ndarray:
         settings = self._settings
         sizes = self._sizes() if settings.weight_nodes == "examples" else np.ones(settings.nodes)
         return sizes * np.array(settings.loss_weights or 1)
@@ -243,7 +255,7 @@ class DynamicRounds:
 
     def node_step(
         self,
-        make: Callable[[optax.GradientTransformationExtraArgs], NodeStep],
+        make: Callable[..., NodeStep],
         algorithm: Callable[[Gossip], optax.GradientTransformationExtraArgs],
         gossip: Gossip,
     ) -> NodeStep:
@@ -270,11 +282,16 @@ class DynamicRounds:
                 return tx.update(*args, **extra | {WEIGHT: mass * extra.get(WEIGHT, 1)})
 
             weighted = tx._replace(update=update) if self._all_reduces else tx
-            new, metrics = make(weighted)(state, batch, frozen, phase=phase)
-            name = f"train/{WEIGHT}_nodes"
-            metrics[name] = mass * metrics.get(name, 1)
-            if settings.loss_weights:  # Both factors include the node's mean weight.
-                metrics[name] /= jnp.array(settings.loss_weights)[jax.lax.axis_index(gossip.axes)]
+            share, name = mass, f"train/{WEIGHT}_nodes"
+            # The mass includes the node's mean weight, and so does the weight of its batch.
+            if self._revised is not None:
+                share = jnp.sign(mass)
+            elif settings.loss_weights:
+                share /= jnp.array(settings.loss_weights)[jax.lax.axis_index(gossip.axes)]
+            new, metrics = make(weighted, mass=share)(state, batch, frozen, phase=phase)
+            if self._revised is not None:
+                metrics[BATCH_WEIGHTS] = metrics[name]
+            metrics[name] = share * metrics.get(name, 1)
             if settings.participation == 1:
                 return new, metrics
             kept = clocks.unless_absent(mass > 0, new, state, self._counters)
