@@ -22,8 +22,9 @@ def budget(workers: int | None, shards: tuple[bool, ...] = (True,)) -> prefetch.
 
     `shards` are the parts of a node's batch that it needs. See `Placement.own_shards`.
     """
-    # A launcher may bind each process to its own cores, but those of `jaxdec launch` share theirs.
-    own = per_node.cores() // int(os.environ.get(launchers.LAUNCHED, 1))
+    # A launcher may bind each process to its own cores, but `jaxdec launch` and torchrun do not.
+    of_torchrun = "TORCHELASTIC_RUN_ID" in os.environ and os.environ.get("LOCAL_WORLD_SIZE")
+    own = per_node.cores() // int(os.environ.get(launchers.LAUNCHED) or of_torchrun or 1)
     share = (os.cpu_count() or 1) // _processes_on_host()
     most = MAX_WORKERS_PER_DEVICE * jax.local_device_count()
     return prefetch.Budget(workers, min(own, share, most), shards=shards)
@@ -46,7 +47,8 @@ def remedy(train: Any) -> str:
 
 def _processes_on_host() -> int:
     of_mpi = "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS", "PALS_LOCAL_SIZE"
-    for name in (*of_mpi, "SLURM_STEP_TASKS_PER_NODE"):
+    # Slurm comes last, because one of its tasks may be mpirun or torchrun.
+    for name in (*of_mpi, "LOCAL_WORLD_SIZE", "SLURM_STEP_TASKS_PER_NODE"):
         if count := re.match(r"[1-9]\d*", os.environ.get(name, "")):  # Slurm writes "4(x2)".
             return int(count[0])
     return 1

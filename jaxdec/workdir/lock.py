@@ -1,7 +1,7 @@
 """Lets one job at a time write a workdir or the folder of a sweep.
 
-A lease keeps out the jobs of all hosts. Many cluster file systems grant `flock` once per host, so
-that only tells whether a holder on the same host is alive.
+A lease decides which job that is, on all hosts. Many cluster file systems grant `flock` once per
+host, or keep it after a host has crashed, so that only tells that a holder on this host has died.
 """
 
 import contextlib
@@ -43,6 +43,7 @@ class _Holder(NamedTuple):
     host: str = ""  # Its name and boot id.
     namespace: str = ""  # Containers on one host number their processes separately.
     pid: str = ""
+    inode: str = ""  # Of the file whose `flock` it holds, if any. That file may have been removed.
 
     @classmethod
     def own(cls) -> "_Holder":
@@ -98,18 +99,23 @@ def _acquire(folder: storage.Path, held: contextlib.ExitStack) -> Iterator[bool]
     process, action = _Holder.own(), f"locking {folder}"
     with as_checkpoint_error(action):
         file = None if storage.is_remote(folder) else held.enter_context(_opened(folder))
-        own = lease.Lease(folder, "\t".join(process))
     deadline, is_told = time.monotonic() + lease.EXPIRY_SECONDS, False
     while True:
         has_flock = None if file is None else _flock(file)
+        with as_checkpoint_error(action):
+            if file is not None and has_flock:
+                process = process._replace(inode=str(os.fstat(file.fileno()).st_ino))
+            own = lease.Lease(folder, "\t".join(process))
         text, version = retried(action, own.read)
-        holder, age = _Holder(*text.split("\t")[:4]), _seconds_unchanged(folder, version)
-        is_free = not text or age >= lease.EXPIRY_SECONDS or _has_died(holder, process, has_flock)
-        if is_free and has_flock is not False:
+        holder = _Holder(*text.split("\t")[: len(_Holder._fields)])
+        age = _seconds_unchanged(folder, version)
+        # Without a lease, another job's `flock` means that it is about to take one.
+        is_free = _has_died(holder, process) if text else has_flock is not False
+        if is_free or age >= lease.EXPIRY_SECONDS:
             if retried(action, functools.partial(own.take, version)):
                 held.enter_context(own.kept())
                 return
-        elif time.monotonic() >= deadline and (age == 0 or has_flock is False):
+        elif time.monotonic() >= deadline and age == 0:
             raise WorkdirBusyError(
                 f"--workdir={folder} is in use by {holder.name or 'another run'}; wait for it, or "
                 "use another --workdir"
@@ -138,12 +144,12 @@ def _flock(file: io.FileIO) -> bool | None:
     return True
 
 
-def _has_died(holder: _Holder, own: _Holder, has_flock: bool | None) -> bool:
+def _has_died(holder: _Holder, own: _Holder) -> bool:
     """Returns whether the holder of a lease is known to be gone, which only its host can tell."""
     if holder.host != own.host:
         return False
-    if has_flock is not None:
-        return has_flock
+    if own.inode and own.inode == holder.inode:
+        return True
     try:
         os.kill(int(holder.pid), 0)
     except OSError as error:

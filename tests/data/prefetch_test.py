@@ -199,6 +199,11 @@ def test_processes_on_a_host_share_its_cores(monkeypatch):
     monkeypatch.setattr(prefetch.per_node, "cores", lambda: 32)
     monkeypatch.setenv("SLURM_STEP_TASKS_PER_NODE", "4(x2)")
     assert reading.budget(None).cores == 8
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
+    assert reading.budget(None).cores == 4
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")  # Its processes share the job's cores.
+    monkeypatch.setattr(prefetch.per_node, "cores", lambda: 16)
+    assert reading.budget(None).cores == 2
 
 
 def test_launched_processes_share_the_cores_that_the_launcher_may_use(monkeypatch):

@@ -11,6 +11,7 @@ import sys
 import threading
 import types
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 
@@ -96,6 +97,29 @@ def test_an_empty_lease_that_a_kill_has_left_expires_too(tmp_path, clock):
     with lock.locked(tmp_path):
         assert clock.now == lease.EXPIRY_SECONDS
     assert os.listdir(tmp_path) == ["lock"]
+
+
+def test_a_removed_file_frees_no_live_lease(tmp_path, clock, monkeypatch):
+    monkeypatch.setattr(fcntl, "flock", FLOCK)
+    with lock.locked(tmp_path):
+        (tmp_path / lock.FILE).unlink()
+        renewed = lease.Lease(tmp_path, _holder(tmp_path))
+        clock.meanwhile = lambda: renewed.take(renewed.read()[1])
+        with pytest.raises(WorkdirBusyError), lock.locked(tmp_path):
+            pass
+
+
+def test_the_flock_of_a_crashed_host_outlasts_no_expired_lease(tmp_path, clock, monkeypatch):
+    monkeypatch.setattr(fcntl, "flock", mock.Mock(side_effect=BlockingIOError))
+    _take(tmp_path)
+    with lock.locked(tmp_path):
+        assert clock.now == lease.EXPIRY_SECONDS
+        # Once that flock is gone, getting it says nothing about this job, which never had it.
+        monkeypatch.setattr(fcntl, "flock", FLOCK)
+        renewed = lease.Lease(tmp_path, _holder(tmp_path))
+        clock.meanwhile = lambda: renewed.take(renewed.read()[1])
+        with pytest.raises(WorkdirBusyError), lock.locked(tmp_path):
+            pass
 
 
 HOLD = """
