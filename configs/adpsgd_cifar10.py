@@ -3,7 +3,7 @@
 Claim: progress per epoch is close to that of synchronous gossip (D-PSGD) and of all-reduce.
 Run: jaxdec train --config=adpsgd_cifar10 --workdir=DIR
      data: jaxdec data prepare cifar10
-     as processes, with jaxdec[async]: mpirun --with-ft ulfm --bind-to none -n 8 jaxdec train ...
+     as processes, with jaxdec[async]: jaxdec launch --processes=8 --engine=async train ...
      :tiny rehearses the sweep on a CPU, with an MLP on digits
 Expect: not run here.
 Hardware: 8 GPUs, one per worker, or one that the workers share.

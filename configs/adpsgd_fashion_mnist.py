@@ -4,7 +4,7 @@ Claim: a slow worker does not delay the others, and progress per epoch matches s
      (arXiv 1710.06952). --config.asynchronous.slow_factor=10 slows down worker 0.
 Run: jaxdec train --config=adpsgd_fashion_mnist --workdir=DIR
      data: jaxdec data prepare fashion_mnist
-     as processes, with jaxdec[async]: mpirun --with-ft ulfm --bind-to none -n 4 jaxdec train ...
+     as processes, with jaxdec[async]: jaxdec launch --processes=4 --engine=async train ...
      bitwise replay: jaxdec replay DIR/trace_00000000.npz
 Expect: 0.906 test accuracy of the mean model, loss 0.268, in 55 s; 0.906 and 0.271 in 75 s under
      mpirun. Seed 0 only; results vary between runs (measured on 2 CPU cores, jax 0.10.2).

@@ -1,11 +1,12 @@
 """ResNet-50 on ImageNet with AD-PSGD on 128 asynchronous workers (arXiv 1710.06952).
 
 Claim: progress per epoch is close to that of all-reduce, on more than 100 GPUs.
-Run: mpirun --with-ft ulfm --bind-to none -n 128 jaxdec train --config=adpsgd_imagenet --workdir=DIR
+Run: jaxdec launch --print=mpirun --config=adpsgd_imagenet > job.sh
+     bash job.sh HOSTFILE train --config=adpsgd_imagenet --workdir=DIR
      data: jaxdec data prepare imagenet2012 --source=FOLDER; needs jaxdec[async]
      with --config.nodes=16, the batch, the learning rate and the steps follow
      a short trial: --config.steps=50
-     :fast suits GPUs with short steps: each host is one worker, so -n 32, and messages are in int8
+     :fast suits GPUs with short steps: each host is one worker, and messages are in int8
      :tiny rehearses the sweep on a CPU, with an MLP on digits
 Expect: not run here.
 Hardware: 128 GPUs, one per worker, on 32 hosts with four each.

@@ -25,6 +25,7 @@ __all__ = [
     "PeerTimeoutError",
     "TrainingDivergedError",
     "TrainingInterruptedError",
+    "WorkerLostError",
 ]
 
 
@@ -231,6 +232,21 @@ class PeerLostError(RuntimeError):
     """A process did not answer in time, or is known to be gone."""
 
 
+class WorkerLostError(PeerLostError):
+    """An asynchronous run has stopped, because it lost a worker that has its own data."""
+
+    def __init__(self, workers: Sequence[int], step: int | None, is_saved: bool):
+        outcome = (
+            "the state is saved, and the same command continues with all workers"
+            if is_saved
+            else "pass a workdir to be able to continue with all workers"
+        )
+        super().__init__(
+            f"the run stopped at step {step}, because worker {first_few(workers, 8)} is lost and "
+            f"no other has its data; {outcome}, or set elastic=True to go on without lost ones"
+        )
+
+
 class LeaderFailedError(RuntimeError):
     """The leader, which is the process that writes the run's outputs, has failed."""
 
@@ -256,6 +272,7 @@ EXIT_CODES: dict[type[Exception], int] = {
     TrainingDivergedError: 1,
     CheckpointError: 1,
     PeerLostError: 1,
+    WorkerLostError: RETRY,
     LeaderFailedError: 1,
     LeftBehindError: RETRY,
     NotFiniteError: 1,

@@ -609,7 +609,8 @@ FIELDS: dict[str, tuple[object, str]] = {
         "Take the number of nodes from the job's devices or MPI processes. A workdir with a "
         "different number resumes according to restore_rule. With fewer nodes than the config's, "
         "accumulate is raised so that microbatches do not grow, unless the loss is your own or "
-        "the model has batch statistics.",
+        "the model has batch statistics. Asynchronous workers go on without a lost one, even if "
+        "it had its own data.",
     ),
     "profile_steps": (0, "Number of steps to trace with jax.profiler after compilation."),
     "watchdog_seconds": (

@@ -106,7 +106,7 @@ class Transport:
       unreachable: The lost processes that may be running on the other side of a network outage.
       outage: The error message, if a network outage has ended the run for this process.
       is_asynchronous: Whether asynchronous workers are training. A majority of them then goes on
-        after a long outage, and a silent process on this host is lost at once.
+        after a long outage.
       on_lost: Called with the rank and the reason when a process is lost.
     """
 
@@ -278,25 +278,26 @@ class Transport:
                 return
             self._checked[remote_only] = time.monotonic()
             self._find_silent()
-            for peer in sorted(x for x in self.silent if not (remote_only and self._is_local(x))):
+            for peer in sorted(x for x in self.silent if not (remote_only and self.is_local(x))):
                 limit = self._limit(peer)
                 if peer not in self.lost and self._heartbeat.is_overdue(self._heard[peer], limit):
                     reason = f"it has been silent for {limit:.3g} s"
-                    if not self._is_local(peer):
+                    if not self.is_local(peer):
                         self._go_on_without([peer])
                         host, pid = self.hosts[peer]
                         reason += f" (process {pid} on {host})"
                     self.post_to_peers("lost", (peer, reason))  # The peer too, in case it wakes up.
                     self.drop([peer], reason)
 
-    def _is_local(self, rank: int) -> bool:
+    def is_local(self, rank: int) -> bool:
+        """Returns whether a process runs on this host."""
         return bool(self.hosts) and self.hosts[rank][0] == self.hosts[self.rank][0]
 
     def _limit(self, peer: int) -> float:
         """Returns the seconds of silence after which this process gives up on `peer`."""
-        if not self._is_local(peer):
+        if not self.is_local(peer):
             return longest_silence(self._watchdog)
-        return max(self._timeouts[peer], 0.0 if self.is_asynchronous else self._watchdog)
+        return max(self._timeouts[peer], self._watchdog)
 
     def _is_long(self, silence: float) -> bool:
         """Returns whether other hosts may have given up on this process after `silence` seconds."""
@@ -315,7 +316,7 @@ class Transport:
         }
         if self.rank < min(set(self.peers) - self.silent, default=self.size):
             for peer in sorted(self.silent - before):
-                if not self._is_local(peer):
+                if not self.is_local(peer):
                     print_warning(
                         f"worker {self.rank} cannot reach worker {peer} on "
                         f"{self.hosts[peer][0]}, and waits for up to {self._limit(peer):g} s"
@@ -410,7 +411,7 @@ class Transport:
                 self.lost[rank] = reason
                 if rank != self.rank:
                     self.on_lost(rank, reason)
-                if rank != self.rank and self._is_local(rank):
+                if rank != self.rank and self.is_local(rank):
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(self.hosts[rank][1], signal.SIGKILL)
         self.check()
@@ -459,7 +460,7 @@ class Transport:
             cut_off = {
                 peer
                 for peer in self.peers
-                if not self._is_local(peer) and (is_stale or self._is_long(now - self._heard[peer]))
+                if not self.is_local(peer) and (is_stale or self._is_long(now - self._heard[peer]))
             }
             if doubtful := cut_off & dead_now if self.is_asynchronous else cut_off:
                 self.silent |= cut_off
@@ -502,7 +503,7 @@ class Transport:
                 rank, reason = message
                 if rank in self.peers:  # It may be cut off from the sender only.
                     self.post(rank, "lost", message)
-                    if not self._is_local(rank):
+                    if not self.is_local(rank):
                         self.unreachable.add(rank)
                 self.drop([rank], reason)
             case "outage":

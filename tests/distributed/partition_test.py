@@ -66,6 +66,16 @@ def test_exactly_one_side_of_a_split_goes_on(size):
             assert [goes_on(rank, side, size) for rank in side] == [expected] * count, side
 
 
+def test_a_pause_on_the_same_host_is_tolerated_for_watchdog_seconds(monkeypatch):
+    monkeypatch.setattr(transport.os, "kill", kill := mock.Mock())
+    process = Process(0, 2)
+    process.transport.hosts[1] = "host0", 123
+    process.run(int(WATCHDOG) - 1, hearing=[])
+    assert (process.transport.silent, process.transport.lost) == ({1}, {})
+    process.run(3, hearing=[])
+    kill.assert_called_once_with(123, transport.signal.SIGKILL)
+
+
 def test_a_synchronous_majority_stops_too():
     assert not goes_on(0, {0, 1}, 3, is_asynchronous=False)
 

@@ -5,8 +5,10 @@ import itertools
 import json
 import os
 import signal
+import threading
 import time
 import types
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -28,6 +30,7 @@ from jaxdec.run.build import build as build_run
 from jaxdec.tools import replay
 from jaxdec.topology import pairs as graph
 from jaxdec.trainer.trainer import evaluate_checkpoint, train_and_evaluate
+from jaxdec.workdir import stored
 from tests.support import runs
 from tests.support.asynchronous_configs import SGD, STEPS, WORKERS, asynchronous_config
 from tests.support.asynchronous_workers import make_replicas, make_workers, summed
@@ -112,6 +115,47 @@ def test_an_evaluation_has_the_step_of_the_models_that_it_scores(unpaced):
     assert [int(0.25 - loss) for loss in losses.values()] == list(losses)
 
 
+COUNTING = dict(train=np.ones((6, 1), "f"), test=np.ones((6, 1), "f"), batch_size=3, nodes=3)
+COUNTING |= dict(optimizer=optax.sgd(1.0), engine="async", topology="star", verbose=False)
+
+
+@pytest.mark.slow
+def test_workers_go_on_during_a_report_but_pass_none_and_wait_for_no_slow_one(
+    tmp_path, monkeypatch, unpaced
+):
+    tickets, has_reported = Tickets(3 * 50), threading.Event()
+    monkeypatch.setattr(trainer, "Tickets", lambda total, first: tickets)
+    monkeypatch.setattr(
+        build, "_slow", lambda factor: lambda _: factor > 1 and has_reported.wait(runs.HANGS)
+    )
+
+    def slow_callback(progress):
+        wait_until(lambda: tickets.applied >= 3 * min(progress.step // 10 * 10 + 9, 49))
+        if progress.step >= 40:
+            has_reported.set()
+
+    fields = COUNTING | dict(steps=50, eval_every=10, checkpoint_every=100, keep_every=15)
+    fields |= dict(callbacks=[slow_callback], asynchronous={"slow_factor": 2.0}, workdir=tmp_path)
+    result = jaxdec.fit(np.zeros((), "f"), lambda w, x: -w * x.mean(), **fields)
+    losses = result.history["eval/loss"]
+    assert [step // 10 for step in losses] == [1, 2, 3, 4, 5]
+    assert [int(0.1 - loss) for loss in losses.values()] == list(losses)
+    assert {step // 15 for step in stored.steps(tmp_path)} == {1, 2, 3}
+    assert result.summary["gradient_share_workers"][0] < 0.2
+
+
+@pytest.mark.slow
+def test_a_resumed_run_makes_the_evaluation_that_was_due(tmp_path, monkeypatch):
+    fields = COUNTING | dict(steps=30, eval_every=10, checkpoint_every=10, workdir=tmp_path)
+    fit = functools.partial(jaxdec.fit, np.zeros((), "f"), lambda w, x: -w * x.mean(), **fields)
+    with monkeypatch.context() as patch:
+        patch.setattr(RunLog, "evaluation", mock.Mock(side_effect=OSError("no room")))
+        with pytest.raises(OSError, match="no room"):
+            fit()
+    assert [step // 10 for step in stored.steps(tmp_path)] == [1]
+    assert [step // 10 for step in fit().history["eval/loss"]] == [1, 2, 3]
+
+
 @pytest.mark.slow
 def test_sigterm_saves_and_the_same_call_continues(tmp_path, capsys, monkeypatch):
     evaluation = RunLog.evaluation
@@ -154,7 +198,7 @@ def test_a_run_that_failed_resumes_from_a_consistent_cut(tmp_path, capsys, monke
             raise OSError("no room")
 
     monkeypatch.setattr(RunLog, "evaluation", failing)
-    config = asynchronous_config(steps=4000, eval_every=10, checkpoint_every=5)
+    config = asynchronous_config(steps=4000, eval_every=30, checkpoint_every=30)
     with pytest.raises(OSError, match="no room"):
         train_and_evaluate(config, tmp_path)
     monkeypatch.undo()

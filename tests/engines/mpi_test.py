@@ -4,21 +4,31 @@ import json
 import os
 import re
 import signal
+import subprocess
+import sys
 
 import numpy as np
 import pytest
 
-from jaxdec.engines.asynchronous import trace
+from jaxdec.engines.asynchronous import neighbour_logs, trace
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.mpi_endpoint import Counts
+from jaxdec.engines.asynchronous.replica import Events
+from jaxdec.loop.reporting.metrics import read_records
 from jaxdec.tools import replay
 from jaxdec.topology.pairs import Pairs
+from jaxdec.workdir import stored
+from tests import ROOT
 from tests.support import runs
 from tests.support.mpi_jobs import TOLERANT, process_of, start, wait_for_records
 
 __all__ = ["start"]  # A fixture.
 
 UNDISTURBED = 0.975  # accuracy of the run that loses two workers, if it loses none
+
+
+def _evaluated(folder):
+    return [record["step"] for record in runs.records(folder) if "eval/loss" in record]
 
 
 def _words(output):
@@ -55,9 +65,10 @@ def test_processes_of_two_devices_are_stopped_continue_and_replay(tmp_path, caps
 
 
 @pytest.mark.slow
-def test_the_rest_finish_without_a_killed_and_a_stopped_worker(tmp_path, start):
+def test_the_rest_finish_without_a_killed_and_a_stopped_worker(tmp_path, start, capsys):
     """The killed worker is the leader."""
-    flags = ("--config.nodes=4", "--config.steps=800", "--config.eval_every=800")
+    flags = ("--config.nodes=4", "--config.steps=800", "--config.eval_every=100")
+    flags += ("--config.checkpoint_every=200", "--config.watchdog_seconds=3")
     flags += ("--config.model.hidden=(16,64)", "--config.algorithm.learning_rate=0.003")
     run = start(tmp_path, 4, *flags, module="tests.programs.slow_gradients", options=TOLERANT)
     wait_for_records(tmp_path, 35)
@@ -67,14 +78,68 @@ def test_the_rest_finish_without_a_killed_and_a_stopped_worker(tmp_path, start):
     assert run.returncode == 0, out + err
     said = _words(err)
     assert "worker 0 is lost: its process has died" in said, out + err
-    assert re.search(r"worker 2 is lost: it has been silent for \S+ s; 2 workers continue", said), (
+    assert re.search(r"worker 2 is lost: it has been silent for \S+ s; 2 workers remain", said), (
         out + err
     )
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert summary["workers_lost"] == 2
     assert summary["eval/accuracy"] > UNDISTURBED - 0.02
-    steps = [record["step"] for record in runs.records(tmp_path)]
-    assert steps == [*sorted(set(steps)), 800]  # and the evaluation
+    assert min(summary["gradient_share_workers"]) > 0.02
+    steps = [record["step"] for record in runs.records(tmp_path) if "train/loss" in record]
+    assert steps == sorted(set(steps))
+    assert {step // 100 for step in _evaluated(tmp_path)} == set(range(1, 9))
+    assert replay.main(["replay", str(tmp_path / "trace_00000000.npz")]) == 0
+    assert "bitwise equal: 4 workers" in capsys.readouterr().out
+    marks = trace.load(tmp_path / "trace_00000000.npz").marks
+    assert [sum(map(bool, marks[i].hashes)) for i in (0, -1)] == [4, 2]  # Those of both leaders.
+
+
+@pytest.mark.slow
+def test_a_launched_run_outlives_the_loss_of_private_data_and_ctrl_c(tmp_path, capsys):
+    command = [sys.executable, "-m", "jaxdec", "launch", "--processes=2", "--devices=1"]
+    command += ["--engine=async", "tests/programs/own_data.py", f"--workdir={tmp_path}"]
+
+    def attempt(disturb=None):
+        before = len(read_records(tmp_path))
+        flags = ["--linger"] if disturb else []
+        options = dict(
+            env=os.environ | {"PYTHONPATH": str(ROOT)}, stderr=subprocess.PIPE, text=True
+        )
+        with subprocess.Popen([*command, *flags], **options) as job:
+            try:
+                if disturb:
+                    wait_for_records(tmp_path, before + 5)
+                    disturb(job)
+                _, err = job.communicate(timeout=runs.HANGS)
+            finally:
+                job.terminate()
+        assert job.returncode == (75 if disturb else 0), err
+        assert (tmp_path / "summary.json").exists() == (not disturb)
+        return _words(err), max(stored.steps(tmp_path))
+
+    said, lost_at = attempt(lambda _: os.kill(process_of(tmp_path, 1), signal.SIGKILL))
+    assert f"stopped at step {lost_at}, because worker 1 is lost" in said
+    _, interrupted_at = attempt(lambda job: job.send_signal(signal.SIGINT))
+    assert 0 < lost_at < interrupted_at < attempt()[1] == 500
+    assert runs.summary(tmp_path)["workers_lost"] == 0
+    assert [step // 50 for step in _evaluated(tmp_path)] == list(range(1, 11))
+    first, second, last = sorted(tmp_path.glob("trace_*.npz"))
+    applied = sum(event.kind == "apply" for event in trace.load(first).events[1])
+    assert 0 < applied <= trace.load(second).gradients[1]
+    assert replay.main(["replay", str(last)]) == 0
+    assert "bitwise equal: 2 workers" in capsys.readouterr().out
+
+
+def test_neighbours_restore_a_log_unless_a_piece_is_missing():
+    own = Events()
+    lost, *neighbours = (neighbour_logs.NeighbourLogs(x) for x in (own, Events(), Events()))
+    for number in range(7):
+        own.add("read", 2**62 + number)
+        own.add("apply", number, step=3)
+        neighbours[number % 2].keep(5, lost.news())
+    kept = [each.of(5, 3) for each in neighbours]
+    assert neighbour_logs.joined(kept, 3).columns == own.between(3, 14).columns
+    assert neighbour_logs.joined(kept[:1], 3) is None
 
 
 @pytest.mark.weekly("number", "mpi4py")
@@ -109,10 +174,10 @@ def test_bad_input_ends_on_every_rank_in_one_line(each, flags, message, tmp_path
 
 def test_counts_and_groups_learn_from_others():
     counts = Counts(0, 10, [1, 2, 3])
-    counts.merge([9, 4, 1])
+    counts.merge(enumerate([9, 4, 1]))
     assert counts.known == (1, 4, 3)  # nobody knows better than the worker itself
     assert [counts.count_applied(), next(counts)] == [9, 9]
-    counts.merge([0, 5, 3])
+    counts.merge([(1, 5)])
     with pytest.raises(StopIteration):
         next(counts)
     group = Group(Pairs({0: (1, 3), 2: (1, 3)}))

@@ -54,7 +54,7 @@ def cut_off_twice(cluster, job, host):
 
 def test_only_the_majority_of_asynchronous_workers_goes_on_and_saves(cluster):
     alone, *others = cluster.hosts
-    job = start(cluster, cluster.hosts, engine="async", topology="complete_bipartite")
+    job = start(cluster, cluster.hosts, engine="async", topology="complete_bipartite", elastic=True)
     cut_off_twice(cluster, job, alone)
     until(lambda: all(map(saved, others)), job)  # No checkpoint was due.
     others[0].path(f"{HOME}/finish").touch()

@@ -1,6 +1,7 @@
 """A slow asynchronous worker stays in the run, and neither its data nor its schedule lags."""
 
 import itertools
+import re
 import types
 from unittest import mock
 
@@ -184,6 +185,6 @@ def test_the_recipe_accepts_a_short_trial(steps):
 def test_documented_commands_leave_the_workers_unbound():
     files = [ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("configs/*.py")]
     lines = (line for path in files for line in path.read_text().splitlines())
-    commands = [line for line in lines if "mpirun -" in line and " jaxdec " in line]
+    commands = [line for line in lines if re.search(r"(?<!=)mpirun -", line) and " jaxdec " in line]
     assert commands
     assert [line for line in commands if "--bind-to none" not in line] == []

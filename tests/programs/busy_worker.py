@@ -35,4 +35,4 @@ if __name__ == "__main__":
     bind_to_core(int(os.environ["OMPI_COMM_WORLD_RANK"]))
     jaxdec.initialize(engine="async")
     fit(turns_for(5.0), workdir=sys.argv[1])
-    print("lost by a hang:", fit(2**31 - 1, watchdog_seconds=0.1)["workers_lost"])
+    print("lost by a hang:", fit(2**31 - 1, watchdog_seconds=0.1, elastic=True)["workers_lost"])

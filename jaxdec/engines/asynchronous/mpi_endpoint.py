@@ -4,10 +4,12 @@ Models are sent from host memory and received into it. GPU-aware MPI cannot avoi
 from the device, because JAX has no buffer that MPI may write to.
 """
 
+import math
 import statistics
+import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -19,18 +21,19 @@ from jaxdec.distributed.transport import FIRST_TAG, MAX_SLEEP
 from jaxdec.distributed.world import World
 from jaxdec.engines.asynchronous import pinned
 from jaxdec.engines.asynchronous.group import Group
+from jaxdec.engines.asynchronous.neighbour_logs import Excerpt, NeighbourLogs
 from jaxdec.engines.asynchronous.worker import POLL
 from jaxdec.errors import PeerLostError
 
 ASK, REPLY = "ask", "reply"  # The channels of the headers.
-TIMEOUT_EXCHANGES = 10.0  # A process times out after this many typical exchanges,
+TIMEOUT_EXCHANGES = 10.0  # A process counts as silent after this many typical exchanges,
 MIN_TIMEOUT, MAX_TIMEOUT = 3.0, 60.0  # but within these limits, in seconds.
 BUSY_EXCHANGES = 3.0  # A worker is busy once it has waited for its device for this many exchanges,
 MIN_BUSY = 0.2  # and for at least this many seconds.
 
 
 def heartbeat_timeout(usual: float) -> float:
-    """Returns the seconds without a heartbeat after which a process is considered dead.
+    """Returns the seconds without a heartbeat after which a process counts as silent.
 
     `usual` is the typical number of seconds that the process needs to swap models with a neighbour.
     The timeout is 10 times `usual`, clipped to between 3 and 60 seconds.
@@ -54,12 +57,22 @@ class Counts(Iterator[int]):
 
     def __init__(self, worker: int, total: int, first: Sequence[int]):
         self._worker, self._total = worker, total
-        self._known = list(first)
+        self._known, self._limit = list(first), math.inf
+        self._lock = threading.Condition()
 
     def __next__(self) -> int:
-        if self.applied >= self._total:
-            raise StopIteration
-        return self.applied
+        with self._lock:
+            while self.applied >= self._limit and self._total:
+                self._lock.wait()
+            if self.applied >= self._total:
+                raise StopIteration
+            return self.applied
+
+    def allow(self, limit: float) -> None:
+        """Lets the worker start gradients until it knows that `limit` of them have been applied."""
+        with self._lock:
+            self._limit = limit
+            self._lock.notify_all()
 
     @property
     def known(self) -> tuple[int, ...]:
@@ -74,18 +87,21 @@ class Counts(Iterator[int]):
         self._known[self._worker] += 1
         return self.applied
 
-    def merge(self, others: Sequence[int]) -> None:
+    def merge(self, others: Iterable[tuple[int, int]]) -> None:
         """Updates this process's record of how many gradients each other worker has applied.
 
-        `others` holds a neighbour's counts, one per worker. The higher of the two counts is kept.
+        `others` holds pairs of a worker and its count. The higher of the two counts is kept.
         """
-        for worker, count in enumerate(others):
-            if worker != self._worker:
-                self._known[worker] = max(self._known[worker], count)
+        with self._lock:
+            for worker, count in others:
+                if worker != self._worker:
+                    self._known[worker] = max(self._known[worker], count)
 
     def close(self) -> None:
         """Sets the number of gradients to train for to 0, so that the worker starts no more."""
-        self._total = 0
+        with self._lock:
+            self._total = 0
+            self._lock.notify_all()
 
 
 class ExchangeHeader(NamedTuple):
@@ -96,6 +112,7 @@ class ExchangeHeader(NamedTuple):
     counts: Sequence[int]  # The sender's `Counts.known`.
     lost: Sequence[int]  # The workers that the sender knows to be lost.
     accepts: bool = True
+    news: Excerpt | None = None  # The sender's latest events, if its model follows.
 
 
 class MpiEndpoint:
@@ -115,6 +132,7 @@ class MpiEndpoint:
         and dtypes are used. If it is in pinned memory, so are the models that arrive.
       warn: Called with a warning text when a worker is lost.
       reuses_buffers: Whether each exchange overwrites the arrays that the previous one returned.
+      logs: Supplies and keeps the events that the headers carry, if the run records a trace.
     """
 
     def __init__(
@@ -126,12 +144,14 @@ class MpiEndpoint:
         warn: Callable[[str], None],
         *,
         reuses_buffers: bool = False,
+        logs: NeighbourLogs | None = None,
     ):
         self._transport, self._group, self._counts = world.transport, group, counts
+        self._logs = logs
 
         def on_lost(worker: int, reason: str) -> None:
             group.lose([worker])
-            warn(f"worker {worker} is lost: {reason}; {len(group.living)} workers continue")
+            warn(f"worker {worker} is lost: {reason}; {len(group.living)} workers remain")
 
         self._transport.on_lost = on_lost
         self._like = jax.eval_shape(lambda tree: tree, params)
@@ -176,7 +196,7 @@ class MpiEndpoint:
             return self._transport.take(REPLY, peer)
 
         self._send_header(peer, ASK, exchange, cut)
-        reply = self._read_header(self._wait(take_reply, peer)[1])
+        reply = self._read_header(*self._wait(take_reply, peer))
         return (self._swap(peer, params), reply.cut) if reply.accepts else None
 
     def next_request(self) -> "MpiRequest | None":
@@ -209,7 +229,7 @@ class MpiEndpoint:
         false), is declined, and the result is None too.
         """
         if (arrived := self._transport.take(ASK)) is not None:
-            source, header = arrived[0], self._read_header(arrived[1])
+            source, header = arrived[0], self._read_header(*arrived)
             is_passive = not self._group.asks(self._transport.rank)
             if is_free and is_passive and set(header.lost) == self._group.lost:
                 return MpiRequest(self, source, header)
@@ -219,17 +239,21 @@ class MpiEndpoint:
     def _send_header(
         self, peer: int, channel: str, exchange: int, cut: int, accepts: bool = True
     ) -> None:
-        header = ExchangeHeader(exchange, cut, self._counts.known, list(self._group.lost), accepts)
+        news = self._logs.news() if self._logs and accepts else None
+        lost = list(self._group.lost)
+        header = ExchangeHeader(exchange, cut, self._counts.known, lost, accepts, news)
         self._transport.post(peer, channel, header)
 
-    def _read_header(self, fields: list[Any]) -> ExchangeHeader:
-        """Parses the `ExchangeHeader` that a neighbour sent before a model exchange.
+    def _read_header(self, source: int, fields: list[Any]) -> ExchangeHeader:
+        """Parses the `ExchangeHeader` that the neighbour `source` sent before a model exchange.
 
         The header says how many gradients each worker has applied, and which workers have failed.
         This process updates its own records of both.
         """
         header = ExchangeHeader(*fields)
-        self._counts.merge(header.counts)
+        self._counts.merge(enumerate(header.counts))
+        if self._logs and header.news:
+            self._logs.keep(source, header.news)
         self._transport.drop(header.lost, "a neighbour reported it")
         return header
 

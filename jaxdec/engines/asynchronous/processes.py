@@ -3,12 +3,13 @@
 The lowest surviving rank is the leader. It counts gradients, writes the logs, and decides when to
 copy every worker's model for a checkpoint or an evaluation. For work that involves all processes,
 the leader sends a command, which each process executes on its main thread. Meanwhile, each process
-keeps computing gradients and communicating on other threads.
+keeps computing gradients and communicating on other threads, up to the limit of the `Agenda`.
 """
 
 import contextlib
 import itertools
 import queue
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -19,7 +20,7 @@ import numpy as np
 from jaxdec.distributed.transport import TIMEOUT_SECONDS
 from jaxdec.distributed.world import World
 from jaxdec.engines import node
-from jaxdec.engines.asynchronous import build, runner, shardings
+from jaxdec.engines.asynchronous import build, neighbour_logs, runner, shardings
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.mpi_endpoint import Counts, MpiEndpoint
 from jaxdec.engines.asynchronous.process_replica import ProcessReplica
@@ -33,6 +34,7 @@ from jaxdec.errors import (
     PeerTimeoutError,
     TrainingDivergedError,
     TrainingInterruptedError,
+    WorkerLostError,
     print_warning,
 )
 from jaxdec.loop.reporting.throughput import BatchTally
@@ -42,6 +44,7 @@ from jaxdec.workdir.checkpoint import Window
 from jaxdec.workdir.state import TrainState
 
 _CHANNEL = "async"
+_PROGRESS = "async progress"  # Its messages are also handled during a report.
 HANG_WATCHDOGS = 10  # A device hangs if one program takes this many times `watchdog_seconds`.
 
 
@@ -123,6 +126,9 @@ class _WorkerProcess:
         self._warnings: queue.SimpleQueue[str] = queue.SimpleQueue()  # Printed by the leader.
         first = self._reporter.progress.gradients
         self._counts = Counts(rank, settings.steps * settings.nodes, first)
+        self._counts.allow(self._reporter.agenda.limit)
+        # Without a worker that has its own data, the run would optimize another objective.
+        self._needs_all = not (self._reporter.progress.rotates or settings.elastic)
         update = build.make_update_fn(run.program, donate=True)
         gradient_fn = node.make_gradient_fn(run.program)
         sharding = shardings.worker_shardings(jax.local_devices(), settings.mesh.data)[0]
@@ -137,6 +143,7 @@ class _WorkerProcess:
             shared=run.settings.shared_state,
         )
         build.compile_ahead(context, replica, gradient_fn)
+        self._logs = neighbour_logs.NeighbourLogs(replica.events)
         self._endpoint = MpiEndpoint(
             world,
             self._group,
@@ -144,6 +151,7 @@ class _WorkerProcess:
             replica.like_sent(),
             self._warnings.put,
             reuses_buffers=True,
+            logs=None if context.folder is None else self._logs,
         )
         self._worker = build.make_worker(
             context,
@@ -154,12 +162,14 @@ class _WorkerProcess:
             self._endpoint,
             gradient_fn,
             self._after_gradient,
-            lambda message: self._report("warning", message),
+            self._warn,
         )
         # Numbers commands and snapshots. Those of a later leader are larger than all before.
         self._numbers = itertools.count((rank << 32) + 1)
         self._is_leader = rank == 0
-        self._saved_without = 0  # How many workers were unreachable at the last extra checkpoint.
+        self._saved_without = 0  # How many workers were lost at the last extra checkpoint.
+        self._announced_limit = 0.0  # The latest one at which the leader has told all to wait.
+        self._following = threading.Lock()
         self._last_step: int | None = None
         self._divergence: str | None = None
         self._measured: dict[str, Any] | None = None
@@ -185,6 +195,8 @@ class _WorkerProcess:
         self._world.members = self._survivors
         if self._divergence is not None:
             raise TrainingDivergedError(self._divergence)
+        if self._needs_all and (lost := set(self._group.workers) - set(self._survivors)):
+            raise WorkerLostError(sorted(lost), self._last_step, self._context.folder is not None)
         if self._last_step is not None and self._last_step < self._context.run.settings.steps:
             raise TrainingInterruptedError(self._last_step)
         return self._measured
@@ -192,7 +204,28 @@ class _WorkerProcess:
     def _pulse(self) -> None:
         """Does what must not wait for the device, as all other threads may."""
         self._print_warnings()
+        self._follow_progress()
         self._endpoint.stand_in(HANG_WATCHDOGS * self._context.run.settings.watchdog_seconds)
+
+    def _follow_progress(self) -> None:
+        """Receives the workers' gradients, and tells them all when they have reached their limit.
+
+        Otherwise, each would learn that only from its neighbours, which by then may be waiting.
+        """
+        with self._following:
+            for _, message in iter(lambda: self._transport.take(_PROGRESS), None):
+                match message:
+                    case ["gradient", fields]:
+                        record = GradientRecord(*fields)
+                        record = record._replace(tally=BatchTally(*record.tally))
+                        self._reporter.records.append(record)
+                        self._counts.merge([(record.worker, record.number + 1)])
+                    case ["counts", known]:
+                        self._counts.merge(enumerate(known))
+            limit = self._reporter.agenda.limit
+            if self._is_leader and self._announced_limit < limit <= self._counts.applied:
+                self._announced_limit = limit
+                self._transport.post_to_peers(_PROGRESS, ["counts", self._counts.known])
 
     def _print_warnings(self) -> None:
         while not self._warnings.empty() and self._world.rank == self._group.leader:
@@ -201,11 +234,16 @@ class _WorkerProcess:
     def _after_gradient(self, record: GradientRecord) -> None:
         """Reports a gradient to the leader, and pauses training during a network outage.
 
-        Without the pause, the models would use up the run's steps while they drift apart.
+        Without the pause, the models would use up the run's steps while they drift apart. It also
+        applies while a worker is silent whose data the run needs.
         """
-        self._report("gradient", record._replace(metrics=jax.tree.map(float, record.metrics)))
-        while self._transport.silent and not self._worker.disconnected.wait(POLL):
-            pass
+        transport, metrics = self._transport, jax.tree.map(float, record.metrics)
+        transport.post(
+            self._group.leader, _PROGRESS, ["gradient", record._replace(metrics=metrics)]
+        )
+        while any(self._needs_all or not transport.is_local(x) for x in tuple(transport.silent)):
+            if self._worker.disconnected.wait(POLL):
+                return
 
     def _watch(self) -> None:
         """Handles the pending control messages from other MPI processes during training.
@@ -214,15 +252,29 @@ class _WorkerProcess:
         checkpoint when these tasks are due.
         """
         self._handle_messages()
-        if self._context.terminated.is_set() or self._reporter.stopped_at is not None:
+        if self._needs_all and self._group.lost:  # Only the final checkpoint is left to do.
+            self._counts.close()
+            return
+        if self._context.terminated.is_set():
             self._counts.close()
         if self._is_leader and self._divergence is None:
             with self._sharing_errors():
-                # mpirun may end the whole job soon after it has lost a host.
-                saves = len(self._transport.unreachable) > self._saved_without
-                self._saved_without = len(self._transport.unreachable)
-                if self._reporter.needs_snapshot() or saves:
-                    self._reporter.report(self._command("snapshot", next(self._numbers)), saves)
+                self._report_if_due()
+
+    def _report_if_due(self) -> None:
+        # After a loss, the trace needs the events that the lost worker kept for its neighbours, and
+        # mpirun may soon end the whole job.
+        reporter, lost = self._reporter, len(self._group.lost)
+        saves, self._saved_without = lost > self._saved_without, lost
+        if not (reporter.needs_snapshot(self._counts) or saves):
+            return
+        reporter.report(self._command("snapshot", next(self._numbers), reporter.logged), saves)
+        if reporter.stopped_at is not None:
+            self._counts.close()
+            self._transport.post_to_peers(_CHANNEL, ["stop"])
+        else:
+            self._counts.allow(reporter.agenda.limit)
+            self._transport.post_to_peers(_CHANNEL, ["reported", reporter.agenda.reported])
 
     def _finish(self) -> None:
         """Stops all workers, and waits until the final models have been saved and evaluated."""
@@ -234,7 +286,7 @@ class _WorkerProcess:
             step = self._context.run.settings.steps
             with self._sharing_errors():
                 self._command("settle")
-                parts = self._command("snapshot", LAST_CUT)
+                parts = self._command("snapshot", LAST_CUT, self._reporter.logged)
                 self._handle_messages()
                 try:
                     if self._divergence is None:
@@ -251,7 +303,7 @@ class _WorkerProcess:
         """
         while True:
             command = self._group.living, next(self._numbers), name, args
-            self._transport.post_to_peers(_CHANNEL, ["command", command])
+            self._transport.post_to_peers(_CHANNEL, ["command", command, self._counts.known])
             with contextlib.suppress(PeerLostError):
                 return self._execute(*command)
 
@@ -259,22 +311,36 @@ class _WorkerProcess:
         with self._world.among(members, f"command {number}"):
             return self._commands[name](*args)
 
-    def _snapshot(self, number: int) -> dict[int, Cut]:
+    def _snapshot(self, number: int, logged: Sequence[int]) -> dict[int, Cut]:
         """Copies this process's model for a checkpoint or evaluation. All processes must call it.
 
         `number` is the sequence number of that checkpoint or evaluation. The copy is not sent to
         other processes.
 
-        The lowest surviving rank returns a dict keyed by worker. Each entry holds the worker's
-        gradient count, and a log of when its model was read or changed. The other ranks return an
-        empty dict.
+        The lowest surviving rank returns a dict keyed by worker, including the lost ones. Each
+        entry holds the worker's gradient count, and its events after the first `logged[worker]`.
+        The other ranks return an empty dict.
         """
-        parts, rank, empty = self._cuts.rest(), self._world.rank, node.NodeModel(None, None, None)
+        parts, rank = self._cuts.rest(), self._world.rank
         self._cuts.newest = number
-        self._wait_for_worker(lambda: rank in parts and parts[rank].events[-1].number >= number)
-        self._reporter.model, gradients, events = parts[rank]
-        gathered = self._world.gather((rank, gradients, list(map(np.array, events.columns))))
-        return {i: Cut(empty, count, Events(*columns)) for i, count, columns in gathered}
+        self._wait_for_worker(lambda: rank in parts and parts[rank].number >= number)
+        own, lost = parts[rank], sorted(set(self._group.workers) - set(self._world.members))
+        self._reporter.model = own.model
+        log = self._worker.replica.events.between(logged[rank], own.logged)
+        kept = [self._logs.of(worker, logged[worker]) for worker in lost]
+        gathered = self._world.gather((rank, own.gradients, list(map(np.array, log.columns)), kept))
+        if not gathered:
+            return {}
+        counts = {worker: count for worker, count, *_ in gathered}
+        self._counts.merge(counts.items())
+        events = {worker: Events(*columns) for worker, _, columns, _ in gathered}
+        for i, worker in enumerate(lost):
+            found = neighbour_logs.joined((kept[i] for *_, kept in gathered), logged[worker])
+            if found is None:
+                self._reporter.untraced.add(worker)
+            counts[worker], events[worker] = self._counts.known[worker], found or Events()
+        empty = node.NodeModel(None, None, None)
+        return {i: Cut(empty, counts[i], x, number, logged[i] + len(x)) for i, x in events.items()}
 
     def _settle(self) -> None:
         """Waits until this worker has finished its last gradient and its last model exchange.
@@ -283,7 +349,7 @@ class _WorkerProcess:
         """
         self._wait_for_worker(self._worker.settled.is_set)
         for known in self._world.gather(self._counts.known):
-            self._counts.merge(known)
+            self._counts.merge(enumerate(known))
 
     def _end(self, step: int, divergence: str | None) -> None:
         """Ends the run at `step`. `divergence` is the error message if training has diverged."""
@@ -313,9 +379,9 @@ class _WorkerProcess:
             self._transport.post_to_peers(_CHANNEL, ["error", str(error)])
             raise
 
-    def _report(self, *message: Any) -> None:
-        """Sends a control message to the lowest surviving rank, which writes the run's logs."""
-        self._transport.post(self._group.leader, _CHANNEL, message)
+    def _warn(self, text: str) -> None:
+        """Sends a warning to the lowest surviving rank, which prints it."""
+        self._transport.post(self._group.leader, _CHANNEL, ["warning", text])
 
     def _handle_messages(self) -> None:
         """Handles the control messages that other processes have sent.
@@ -324,20 +390,22 @@ class _WorkerProcess:
         """
         self._wait_for_worker(lambda: not self._worker.disconnected.is_set())
         self._transport.poll()
+        self._follow_progress()
         for _, message in iter(lambda: self._transport.take(_CHANNEL), None):
             match message:
-                case ["gradient", fields]:
-                    record = GradientRecord(*fields)
-                    self._reporter.records.append(record._replace(tally=BatchTally(*record.tally)))
+                case ["reported", step]:
+                    self._reporter.agenda.note_report(step)
+                    self._counts.allow(self._reporter.agenda.limit)
                 case ["warning", text]:
                     self._warnings.put(text)
                 case ["stop"]:
                     self._counts.close()
-                case ["command", command]:
+                case ["command", command, known]:
+                    self._counts.merge(enumerate(known))  # In case this process must take over.
                     with contextlib.suppress(PeerLostError):  # The leader repeats the command.
                         self._execute(*command)
                 case ["error", text]:
                     raise LeaderFailedError(text)
         if not self._is_leader and self._world.rank == self._group.leader:
             self._is_leader = True
-            self._reporter.take_over(self._counts.known)
+            self._reporter.take_over(self._counts.known, self._worker.replica.events)

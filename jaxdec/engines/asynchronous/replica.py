@@ -61,9 +61,9 @@ class Events(Sequence[Event]):
         self.steps.append(step)
         self.times.append(time.monotonic())
 
-    def since(self, first: int) -> "Events":
-        """Returns the entries from index `first` on in this log of model reads and updates."""
-        return Events(*(each[first:] for each in self.columns))
+    def between(self, first: int, end: int) -> "Events":
+        """Returns a copy of the entries with indices in `range(first, end)`."""
+        return Events(*(each[first:end] for each in self.columns))
 
     def extend(self, others: "Events") -> None:
         """Appends all entries of `others`, another log of model reads and updates, to this log."""
@@ -95,6 +95,8 @@ class Cut(NamedTuple):
     model: NodeModel
     gradients: int  # The number of gradients that the worker has applied.
     events: Events  # Those since the previous global snapshot. The last is this snapshot.
+    number: int  # Identifies the global snapshot.
+    logged: int  # The number of the worker's events up to this snapshot.
 
 
 def averaged_part(params: PyTree, statistics: PyTree, shared: Collection[str]) -> PyTree:
@@ -317,10 +319,10 @@ class Replica:
         """
         with self._changed:
             self.events.add("cut", number)
-            events = self.events.since(self._cut_at)
+            events = self.events.between(self._cut_at, len(self.events))
             self._cut, self._cut_at = number, len(self.events)
             self._changed.notify_all()
-            return Cut(self._model, self._gradients, events)
+            return Cut(self._model, self._gradients, events, number, self._cut_at)
 
     def lend(self, joining: int) -> ModelCopy:
         """Returns a copy of this worker's model, from which a failed neighbour can restart.

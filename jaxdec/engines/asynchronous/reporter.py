@@ -13,6 +13,7 @@ import numpy as np
 from jaxdec.config import serialization
 from jaxdec.engines import node
 from jaxdec.engines.asynchronous import build, shared_data
+from jaxdec.engines.asynchronous.agenda import Agenda
 from jaxdec.engines.asynchronous.averaging_rate import AveragingRate
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.host_state import Threads
@@ -20,7 +21,7 @@ from jaxdec.engines.asynchronous.replica import KINDS, Cut, Events
 from jaxdec.engines.asynchronous.trace import Mark, Trace, TraceWriter, digest
 from jaxdec.engines.asynchronous.worker import Counter, Cuts, GradientRecord
 from jaxdec.errors import TrainingInterruptedError
-from jaxdec.loop.reporter import Reporter, due
+from jaxdec.loop.reporter import Reporter
 from jaxdec.loop.reporting.metrics import means_by_worker
 from jaxdec.loop.reporting.throughput import BatchTally
 from jaxdec.loop.run_context import RunContext
@@ -43,6 +44,9 @@ class AsyncReporter(Reporter):
     Attributes:
       records: The queue to which workers append the metrics of each gradient that they apply.
       progress: The counts of gradients and exchanges so far.
+      agenda: The reports that are yet to be made.
+      logged: How many of each worker's events have reached this reporter.
+      untraced: The lost workers whose events could not be recovered.
       stopped_at: The step at which a callback has ended the run, or None.
     """
 
@@ -50,7 +54,8 @@ class AsyncReporter(Reporter):
         super().__init__(context)
         self._settings, self._n, self._group = self._run.settings, self._run.settings.nodes, group
         self.records: collections.deque[GradientRecord] = collections.deque()
-        self.cuts, self._start, self._cut_at = cuts, self.step, self.step
+        self.cuts, self._start = cuts, self.step
+        self.agenda = Agenda(self._settings, self.step, self._owes_evaluation())
         self.progress = GradientCounts(self._n, self.step, context.window)
         self.progress.rotates = shared_data.rotates(self._run.data, context.window)
         self._watches_shares = not self.progress.rotates
@@ -61,23 +66,38 @@ class AsyncReporter(Reporter):
         self.stopped_at: int | None = None
         self._window: list[GradientRecord] = []
         self._events = [Events() for _ in range(self._n)]  # Those since the last checkpoint.
+        self.logged = [0] * self._n
+        self.untraced: set[int] = set()
         self._writer = None if context.folder is None else TraceWriter(context.folder)
 
-    def take_over(self, known: Sequence[int]) -> None:
+    def _owes_evaluation(self) -> bool:
+        """Returns whether the run was interrupted while an evaluation was due."""
+        log, due = self.context.log, self.step - self.step % self._settings.eval_every
+        is_resumed = self.context.checkpoints.latest_step() == self.step
+        if not (due and is_resumed and self.step < self._settings.steps):
+            return False
+        since = {record["step"] for record in log.history if record["step"] >= due}
+        return not self._run.processes.any(any(map(log.has_evaluation, since)))
+
+    def take_over(self, known: Sequence[int], own: Events) -> None:
         """Starts writing the run's logs from this process, because the previous writer has died.
 
         Args:
           known: The number of gradients that each worker has applied.
+          own: The events of this process's worker.
         """
         self.progress.gradients = list(known)
-        step = self.progress.total // self._n
-        self.step = self.saved = self._cut_at = step
-        self.context.log.take_over(step)
+        self.step = self._step_of(self.progress.total)
+        self.context.log.take_over(self.step)
+        if self._writer and (trace := self._writer.take_over(self._start, self._group.leader, own)):
+            self.untraced.update(trace.lost)
+            for worker, events in enumerate(trace.events):
+                self._count_events(worker, events)
 
-    def watch(self) -> None:
+    def watch(self, tickets: Counter) -> None:
         """Logs, evaluates and saves whatever is due. Call it periodically during training."""
         # A snapshot gets the step that has been counted, so the count must not pass its models.
-        if not self.cuts.is_open and self.needs_snapshot():
+        if not self.cuts.is_open and self.needs_snapshot(tickets):
             self.cuts.ask()
         if (parts := self.cuts.take()) is not None:
             self._count_until(parts)
@@ -94,16 +114,23 @@ class AsyncReporter(Reporter):
                 later.append(record)
         self.records.extendleft(reversed(later))
 
-    def needs_snapshot(self) -> bool:
+    def needs_snapshot(self, tickets: Counter) -> bool:
         """Logs newly reported metrics, and returns whether the workers' models are needed."""
         if self.stopped_at is not None:
             return False
         while self.records:
             self._account_for(self.records.popleft())
-        _, evaluates, saves = due(self._settings, self.step, self._cut_at)
-        return self.step < self._settings.steps and (
-            evaluates or saves or self._is_overdue(self.step) or self.failures.needs_state
-        )
+        step = self._step_of(tickets.applied)
+        is_due = self.agenda.evaluates(step) or self.agenda.saves(step) or self._is_overdue(step)
+        return step < self._settings.steps and (is_due or self.failures.needs_state)
+
+    def _step_of(self, gradients: int) -> int:
+        """Returns the step of a report after so many gradients.
+
+        MPI workers learn of each other's gradients with a delay, and may overrun their limit by
+        these. They then count for the next report, so that none is skipped.
+        """
+        return min(gradients // self._n, self.agenda.last_step)
 
     def _is_overdue(self, step: int) -> bool:
         return step > self.saved and self.timer.is_due
@@ -117,7 +144,7 @@ class AsyncReporter(Reporter):
           TrainingInterruptedError: The workers were stopped before the last step.
         """
         if self.stopped_at is None:
-            self._report_final(parts, min(tickets.applied // self._n, self._settings.steps))
+            self._report_final(parts, self._step_of(tickets.applied))
         self._check_shares()
         rates = self.progress.rates()
         return {
@@ -170,7 +197,10 @@ class AsyncReporter(Reporter):
         self.progress.add(record)
         self._rate.add(record.worker, record.averages)
         self._window.append(record)
-        while self.step < min(self.progress.total // self._n, self._settings.steps):
+        self._log_until(self._step_of(self.progress.total))
+
+    def _log_until(self, step: int) -> None:
+        while self.step < step:
             self.advance()
             if self.due.logs and self.step < self._settings.steps:
                 self._log(self.step)
@@ -195,25 +225,28 @@ class AsyncReporter(Reporter):
         written even if none is due.
         """
         self._add(parts)
-        step = self.progress.total // self._n
+        step = self._step_of(self.progress.total)
         if step >= self._settings.steps or self.stopped_at is not None:
             return
+        self._log_until(step)
         self.failures.conclude(self._damage(parts), step)
-        now = due(self._settings, step, self._cut_at)
-        self._cut_at = step
-        if now.saves or saves or self._is_overdue(step):
+        if self.agenda.saves(step) or saves or self._is_overdue(step):
             self._save(parts, step)
-        if now.evaluates:
+        if self.agenda.evaluates(step):
             self._evaluate(parts, step)
+        self.agenda.note_report(step)
         if step >= _SETTLED_STEPS:
             self._check_shares()
 
     def _add(self, parts: Mapping[int, Cut]) -> None:
-        average = KINDS.index("average")
         for worker, part in parts.items():
             self._events[worker].extend(part.events)
-            self.progress.averages += part.events.kinds.count(average)
+            self._count_events(worker, part.events)
             self.progress.gradients_at_last_copy[worker] = part.gradients
+
+    def _count_events(self, worker: int, events: Events) -> None:
+        self.logged[worker] += len(events)
+        self.progress.averages += events.kinds.count(KINDS.index("average"))
 
     def _evaluate(self, parts: Mapping[int, Cut], step: int) -> None:
         """Evaluates `parts`, a copy of each worker's model, and runs the user's callbacks.
@@ -242,14 +275,14 @@ class AsyncReporter(Reporter):
         if self._writer is not None:
             known = self._hashes(parts)
             hashes = [known.get(worker, "") for worker in range(self._n)]
-            cut = next(iter(parts.values())).events[-1].number
+            cut = next(iter(parts.values())).number
             piece = Trace(
                 serialization.to_json(self._run.config),
                 self._start,
                 self._first,
                 self._events,
                 [Mark(step, cut, hashes)],
-                sorted(self._group.lost),
+                sorted(self.untraced),
                 rotates=self.progress.rotates,
                 sets_schedules=True,
             )
@@ -327,7 +360,7 @@ class GradientCounts:
         return self.averages // 2
 
     def add(self, record: GradientRecord) -> None:
-        self.gradients[record.worker] += 1
+        self.gradients[record.worker] = max(self.gradients[record.worker], record.number + 1)
         count, total, most = self._staleness
         self._staleness = [count + 1, total + record.staleness, max(most, record.staleness)]
         first, _, later = self._seen[record.worker] or (record.seconds, 0.0, -1)

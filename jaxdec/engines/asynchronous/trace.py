@@ -55,7 +55,7 @@ class Mark:
 
     step: int  # The step of the checkpoint that was made from it.
     cut: int  # The number of the snapshot.
-    hashes: list[str]  # The `digest` of each worker's model.
+    hashes: list[str]  # The `digest` of each worker's model, or "" if the worker is lost.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -70,7 +70,7 @@ class Trace:
       gradients: The number of gradients that each worker had applied at the start.
       events: The events of each worker.
       marks: The hashes of the workers' models at each checkpoint, in order.
-      lost: The workers that died or stopped responding. Their last events are unknown.
+      lost: The lost workers whose last events are unknown.
       machine: Where the segment was recorded. None if that is unknown.
       rotates: Whether the workers took turns on all parts of the data.
       sets_schedules: Whether the schedules of an optax transform followed `asynchronous.schedule`.
@@ -124,9 +124,27 @@ class TraceWriter:
         self._count = 0
         self._newest = b""
 
+    def take_over(self, start: int, worker: int, own: Events) -> Trace | None:
+        """Continues the trace of a writer that has died, and returns what that has written.
+
+        Returns None if this disk has no such trace. A file is recognized by `own`, the events of
+        `worker`, because an earlier attempt from step `start` may have left one too.
+        """
+        path = _newest_path(self._folder, start)
+        try:
+            written, (_, earlier) = load(path), _load_piece(path)
+        except ValueError:
+            return None
+        times = written.events[worker].times if worker < len(written.events) else ()
+        if not times or times != own.times[: len(times)]:
+            return None
+        with as_checkpoint_error(f"reading {path}"):
+            self._count, self._newest = earlier + 1, path.read_bytes()
+        return written
+
     def append(self, piece: Trace) -> None:
         """Atomically adds a piece, which has the events and marks since the previous one."""
-        path = self._folder / f"trace_{piece.start:08d}.npz"
+        path = _newest_path(self._folder, piece.start)
         content = piece.encode(self._count)
         with as_checkpoint_error(f"writing {path}"):
             if self._count:
@@ -136,6 +154,10 @@ class TraceWriter:
             storage.write_atomically(path, content)
         self._count += 1
         self._newest = content
+
+
+def _newest_path(folder: storage.Path, start: int) -> storage.Path:
+    return folder / f"trace_{start:08d}.npz"
 
 
 def _piece_path(folder: storage.Path, start: int, index: int) -> storage.Path:

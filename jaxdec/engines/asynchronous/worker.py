@@ -1,6 +1,7 @@
 """A worker's two threads: one computes gradients, the other averages with neighbours."""
 
 import dataclasses
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -81,7 +82,8 @@ class Counter(Protocol):
     """Counts the gradients that all workers have applied, and tells the workers when to stop.
 
     A worker takes one item from this iterator before each gradient computation, and stops when the
-    iterator is exhausted.
+    iterator is exhausted. It waits for the item while `applied` is at the limit set by `allow`.
+    Gradients in progress do not count, so that nobody waits for a slow worker's gradient.
     """
 
     def __iter__(self) -> Iterator[int]: ...
@@ -93,6 +95,8 @@ class Counter(Protocol):
 
     def count_applied(self) -> int: ...
 
+    def allow(self, limit: float) -> None: ...
+
     def close(self) -> None: ...
 
 
@@ -100,6 +104,7 @@ class GradientRecord(NamedTuple):
     """The metrics and the staleness of a gradient that was applied."""
 
     worker: int
+    number: int  # The index of this gradient among those of its worker.
     ticket: int  # The index of this gradient among those of all workers.
     staleness: int  # Gradients that any worker applied while this one was computed.
     metrics: PyTree
@@ -119,19 +124,29 @@ class Tickets(Iterator[int]):
 
     def __init__(self, total: int, first: int = 0):
         self._total, self._next, self._applied = total, first, first
-        self._lock = threading.Lock()
+        self._limit = math.inf
+        self._lock = threading.Condition()
 
     def __next__(self) -> int:
         with self._lock:
+            while self._applied >= self._limit and self._total:
+                self._lock.wait()
             if self._next >= self._total:
                 raise StopIteration
             self._next += 1
             return self._next - 1
 
+    def allow(self, limit: float) -> None:
+        """Lets the workers start gradients until `limit` of them have been applied."""
+        with self._lock:
+            self._limit = limit
+            self._lock.notify_all()
+
     def close(self) -> None:
         """Exhausts this iterator, so that the workers start no further gradient computation."""
         with self._lock:
             self._total = 0
+            self._lock.notify_all()
 
     @property
     def applied(self) -> int:
@@ -280,7 +295,9 @@ class Worker:
             averages = self.replica.averages - reported
             reported += averages
             self.record(
-                GradientRecord(self.number, ticket, staleness, metrics, now, tally, averages)
+                GradientRecord(
+                    self.number, number, ticket, staleness, metrics, now, tally, averages
+                )
             )
             self._gradients.release()
             del outcome, grads  # Frees their memory before the next gradient.
