@@ -393,6 +393,9 @@ def resolve(
         topology_name=config.topology.name,
         outer=resolve_outer(config),
         disable_passes=disable_passes,
+        # A resumed asynchronous simulation repeats its steps, and must reach its checkpoint.
+        deterministic=config.deterministic
+        or (config.clock.enabled and factories.clock_method(config) not in ("allreduce", "dpsgd")),
         skip_batches=ranges.parse(config.skip_batches),
         loss_weights=loss_weights,
     )

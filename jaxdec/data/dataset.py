@@ -441,28 +441,39 @@ class NodeBatches:
         return type(source) is ArrayExamples or getattr(source, "is_table", False)
 
     def of_steps(self, first: int, count: int) -> Batch:
-        """Returns a table's batches of consecutive steps, as [count × nodes, batch_size, ...]."""
+        """Returns the batches of consecutive steps, as [count × nodes, batch_size, ...]."""
+        if not self.is_table:
+            return self.at(*all_pairs(np.arange(first, first + count), len(self._nodes)))
         chosen = np.stack(self._chosen(first, count), axis=1)
         return self._source.take(chosen.reshape(-1, self._batch_size))
 
-    def draws(self, step: int, draw: Callable[..., np.ndarray] | None) -> np.ndarray:
-        """Returns the integers from which a device makes a step's batch. See `Resident`."""
-        _, chosen = in_whole(self._source, np.concatenate(self._chosen(step, 1)))
+    def at(self, steps: np.ndarray, nodes: np.ndarray) -> Batch:
+        """Returns the batch for each pair of a step and a position among its nodes."""
+        if self.is_table:
+            return self._rows_of(nodes, self._chosen_at(steps, nodes))
+        pairs = zip(nodes.tolist(), steps.tolist(), strict=True)
+        batches = [self._batch(self._nodes[i], step) for i, step in pairs]
+        return jax.tree.map(lambda *leaves: np.stack(leaves), *batches)
+
+    def draws(
+        self, steps: np.ndarray, nodes: np.ndarray, draw: Callable[..., np.ndarray] | None
+    ) -> np.ndarray:
+        """Returns the integers from which a device makes the result of `at`. See `Resident`."""
+        _, chosen = in_whole(self._source, self._chosen_at(steps, nodes))
         columns = [chosen[..., np.newaxis]]
         if draw is not None:
-            columns.append(
-                np.array([draw(self._batch_size, self._rng(i, step)) for i in self._nodes])
-            )
+            pairs = zip(nodes.tolist(), steps.tolist(), strict=True)
+            rngs = (self._rng(self._nodes[i], step) for i, step in pairs)
+            columns.append(np.array([draw(self._batch_size, rng) for rng in rngs]))
         return np.concatenate(columns, axis=-1, dtype=np.int32)
 
-    def at(self, steps: np.ndarray, nodes: np.ndarray) -> Batch:
-        """Returns a table's batch for each pair of a step and a position among its nodes."""
+    def _chosen_at(self, steps: np.ndarray, nodes: np.ndarray) -> np.ndarray:
         blocks, within = np.divmod(steps, _BLOCK)
         chosen = np.empty((len(steps), self._batch_size), int)
         for block in np.unique(blocks).tolist():
             wanted = blocks == block
             chosen[wanted] = self._block(block)[nodes[wanted], within[wanted]]
-        return self._rows_of(nodes, chosen)
+        return chosen
 
     @functools.cached_property
     def _block(self) -> Callable[[int], np.ndarray]:
@@ -497,6 +508,11 @@ class NodeBatches:
 
     def _rng(self, node: int, step: int) -> np.random.Generator:
         return np.random.default_rng([self._seed, node, step, _AUGMENTATION])
+
+
+def all_pairs(steps: np.ndarray, nodes: int) -> tuple[np.ndarray, np.ndarray]:
+    """Returns the arguments of `NodeBatches.at` for all nodes in some steps."""
+    return steps.repeat(nodes), np.tile(np.arange(nodes), len(steps))
 
 
 class StepsPlan:

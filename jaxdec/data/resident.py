@@ -10,6 +10,7 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.data.dataset import Batch, in_whole
 from jaxdec.data.indexed import ArraySource
+from jaxdec.data.text.tokens import Windows
 from jaxdec.data.vision import images
 
 
@@ -18,23 +19,27 @@ class Resident(NamedTuple):
 
     Attributes:
       arrays: What the device holds.
-      take: Returns the bits of `Examples.take`, from `arrays` and integers [..., examples, 1 +
-        draws]. Those are each example's index and the results of `draw`.
+      take: Returns the bits of `Examples.take`, from the joined `arrays` and integers [...,
+        examples, 1 + draws]. Those are each example's index and the results of `draw`.
       draw: Returns the random integers [examples, draws] that augment some examples, if any.
       check: Raises a `ConfigError` if a device cannot hold the values. It reads all of them.
+      join: Joins the `arrays` on the device, if the host has them in pieces.
     """
 
     arrays: PyTree
     take: Callable[[PyTree, jax.Array], Batch]
     draw: Callable[[int, np.random.Generator], np.ndarray] | None = None
     check: Callable[[], None] = lambda: None
+    join: Callable[[PyTree], PyTree] = lambda arrays: arrays
 
 
-def of(examples: Any) -> Resident | None:
+def as_resident(examples: Any) -> Resident | None:
     """Returns the split of which `examples` may be a subset, or None if only a host can read it."""
     source, _ = in_whole(examples, np.zeros(0, int))
     if type(source) is ArraySource:
         return Resident(source.tree, _take_rows, check=source.check_all)
+    if type(source) is Windows and all(x.dtype.isnative for x in source.pieces):
+        return Resident(source.pieces, _take_tokens, join=jnp.concatenate)
     if not isinstance(source, images.ImageExamples):
         return None
     arrays = source.images, source.groups, source.levels
@@ -46,6 +51,11 @@ def of(examples: Any) -> Resident | None:
 
 def _take_rows(arrays: PyTree, draws: jax.Array) -> PyTree:
     return jax.tree.map(lambda x: x.at[draws[..., 0]].get(mode="promise_in_bounds"), arrays)
+
+
+def _take_tokens(windows: jax.Array, draws: jax.Array) -> Batch:
+    tokens = _take_rows(windows, draws).astype(jnp.int32)
+    return {"inputs": tokens[..., :-1], "labels": tokens[..., 1:]}
 
 
 def _take_images(arrays: PyTree, draws: jax.Array) -> Batch:

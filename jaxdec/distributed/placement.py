@@ -39,6 +39,7 @@ class Placement:
       vmapped: Whether nodes on one device run under `jax.vmap` or in turn. None chooses
         automatically.
       disable_passes: The optimizations that `lift` leaves out. See `xla.passes`.
+      group: How many of a device's nodes `lift` computes at once, if they do not all fit.
 
     Examples:
       Give each of four nodes a number, double it on every node, and copy the results to the host:
@@ -54,6 +55,7 @@ class Placement:
     compiler_options: compiler.Options | None = None
     vmapped: bool | None = None
     disable_passes: frozenset[str] = frozenset()
+    group: int | None = None
 
     def lift(
         self, f: Callable[..., Any], *, out_shardings: PyTree = None, **kwargs: Any
@@ -61,10 +63,12 @@ class Placement:
         """Turns `f`, a function of one node's arrays, into a function that runs on all nodes."""
         kwargs |= dict(compiler_options=self.compiler_options, disable_passes=self.disable_passes)
         lifted: PhasedJit
+        vmapped = False if self.group else self.vmapped
         if self.mesh is None:
-            lifted = nodes.simulate(f, vmapped=self.vmapped, **kwargs)
+            lifted = simulated = nodes.simulate(f, vmapped=vmapped, **kwargs)
+            simulated.group = self.group or 1
         elif self.nodes_per_device > 1:
-            kwargs["vmapped"] = self.vmapped
+            kwargs |= dict(vmapped=vmapped, group=self.group or 1)
             lifted = nodes.on_shared_devices(f, self.mesh, out_shardings=out_shardings, **kwargs)
         else:  # `Run` applies these two passes itself.
             kwargs["disable_passes"] = {*self.disable_passes, "overlap", "second_stream"}

@@ -6,7 +6,8 @@ from typing import Any
 from jaxdec import storage
 from jaxdec.distributed import hosts
 from jaxdec.errors import TrainingDivergedError
-from jaxdec.loop import lockstep, step_loop
+from jaxdec.loop import lockstep, memory_check, step_loop
+from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.first_host_store import store_for
 from jaxdec.loop.lifecycle import start_run
 from jaxdec.loop.reporter import Reporter
@@ -23,9 +24,11 @@ def train_run(run: Run, folder: storage.Path | None) -> Store:
 
     @functools.cache
     def compiled() -> step_loop.StepLoop | None:
+        if not device_memory.limit():
+            return None
         with hosts.blaming_lost_hosts():
-            has_limit = device_memory.limit()
-            return step_loop.check_memory(store.run.program, store.run.data) if has_limit else None
+            store.run, loop = memory_check.check(store.run, store.earlier_group())
+        return loop
 
     with start_run(store, compiled) as context, hosts.blaming_lost_hosts():
         if context is not None:
@@ -42,7 +45,7 @@ def train(context: RunContext, loop: step_loop.StepLoop | None = None) -> dict[s
     reporter.catch_up(reporter.traffic.bytes_until(reporter.step))
     group = lockstep.Lockstep([reporter], Stepper([context], loop=loop))
     reporter.prepare_evaluation(context.state)
-    lockstep.train([group])
+    lockstep.train([group], DeviceData())
     if isinstance(ending := group.endings()[0], TrainingDivergedError):
         raise ending
     return ending

@@ -11,11 +11,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdec import data
-from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.config.settings import Settings
 from jaxdec.loop import step_loop
-from jaxdec.run import device_memory, execution
+from jaxdec.run import execution
 from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.program import Program
@@ -111,6 +110,21 @@ def can_share_step(program: Program) -> bool:
     return not program.dynamic_rounds and program.settings.seed < 2**32
 
 
+def can_stack(runs: Sequence[Run], chosen: execution.Execution) -> bool:
+    """Returns whether runs that share a step may take it under one `vmap`."""
+    if runs[0].program.placement.platform == "cpu":
+        is_wanted = chosen.steps != "loop"  # Loops run side by side on the cores.
+    else:  # A stack rounds differently, and its size depends on the card and on the other runs.
+        is_wanted = not runs[0].settings.deterministic
+    return (
+        is_wanted
+        and chosen.nodes == "vmap"
+        and all(run.program.batch_shapes == 1 for run in runs)
+        # Other generators draw different numbers under `vmap`.
+        and jax.random.key_impl(jax.random.key(0)) == "threefry2x32"
+    )
+
+
 def rate_and_seed(settings: Settings, rate: float) -> tuple[float, np.uint32]:
     """Returns the last argument of the shared step."""
     return float(rate), np.uint32(settings.seed)
@@ -128,7 +142,7 @@ class SharedPrograms:
     Attributes:
       step_one: The step of one run.
       step_all: The step of several runs, whose arrays are stacked.
-      width: The most runs that `step_all` has been given. Fewer are padded to this number.
+      width: The most runs that have been stacked. Fewer are padded to this number.
     """
 
     def __init__(self, run: Run, with_rate: WithRate | None):
@@ -154,7 +168,7 @@ class SharedPrograms:
         self.step_all = SharedRounds(jitted, lambda _: run.settings.nodes, options, shares)
         self.width = 1
         self._run = run
-        self._loop: step_loop.StepLoop | None = None
+        self._loops: dict[bool, step_loop.StepLoop] = {}
 
     def prepare(self, state: TrainState, rate: float) -> None:
         """Starts to compile for its own run, so that further runs can be built meanwhile."""
@@ -163,25 +177,11 @@ class SharedPrograms:
             others = jax.device_put((program.model.frozen, rate_and_seed(run.settings, rate)))
             chosen = execution.choose(program, run.data, self.step_one, state, *others)
             if chosen.steps == "loop":
-                self.loop(chosen.rounds).prepare(state, *others)
+                loop = self.loop(chosen.rounds, is_stacked=False)
+                loop.prepare(state, loop.abstract(program.abstract_batch()), *others)
                 self._evaluation.prepare(
                     state.params, state.statistics, program.node_weights(state)
                 )
-
-    def fits(self, count: int, state: TrainState, frozen: PyTree, own: Any) -> bool:
-        """Returns whether the device can run `step_all` for `count` runs like the given one."""
-        if (available := device_memory.limit()) is None:
-            return True
-        available -= count * tree_bytes(state)  # The runs keep their initial states.
-        return self.stacked_bytes(count, state, frozen, own) <= available
-
-    def stacked_bytes(self, count: int, state: TrainState, frozen: PyTree, own: Any) -> int:
-        """Returns the memory that `step_all` takes for `count` runs like the given one."""
-        each = state, self._run.program.abstract_batch(), own
-        states, batches, owns = jax.eval_shape(stack, [each] * max(count, self.width))
-        phases = set(self._run.program.phases[: self._run.settings.steps])
-        size = functools.partial(self.step_all.peak_memory, states, batches, frozen, owns)
-        return max(size(phase=t) for t in phases)
 
     def evaluation(self, run: Run) -> Evaluation:
         """Returns an evaluator for the run's own test data.
@@ -198,10 +198,12 @@ class SharedPrograms:
         shared.test_sets = own.test_sets
         return shared
 
-    def loop(self, rounds: str) -> step_loop.StepLoop:
-        """Returns the loop over several steps of one run."""
-        self._loop = self._loop or step_loop.StepLoop(self.step_one, self._run.program, rounds)
-        return self._loop
+    def loop(self, rounds: str, *, is_stacked: bool) -> step_loop.StepLoop:
+        """Returns the loop over several steps of one run, or of a stack of runs."""
+        if is_stacked not in self._loops:
+            program, axes = self._run.program, (None, 0) if is_stacked else ()
+            self._loops[is_stacked] = step_loop.StepLoop(self.step_one, program, rounds, axes)
+        return self._loops[is_stacked]
 
     def traffic(self, run: Run) -> Traffic:
         """Returns the traffic of `run`, if possible from a run that has counted it already."""

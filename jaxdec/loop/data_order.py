@@ -17,6 +17,7 @@ import numpy as np
 
 from jaxdec import data
 from jaxdec.data import partition, ranges, sources
+from jaxdec.data.dataset import all_pairs
 from jaxdec.data.parallel_text.translation import PairsDataset
 from jaxdec.data.ranges import Ranges
 from jaxdec.data.streams import StreamEndedError
@@ -114,14 +115,16 @@ class DataOrder:
             ) from None
 
     def of_steps(self, first: int, count: int) -> data.Batch:
-        """Returns a table's batches of consecutive steps. See `NodeBatches.of_steps`."""
+        """Returns the batches of consecutive steps. See `NodeBatches.of_steps`."""
         spans = self._spans(first, first + count)
         parts = [self._batches.of_steps(span.start, len(span)) for span in spans]
         return parts[0] if len(parts) == 1 else jax.tree.map(lambda *x: np.concatenate(x), *parts)
 
-    def draws(self, step: int, draw: Callable[..., np.ndarray] | None) -> np.ndarray:
-        """Returns what a device needs for the batch of a step. See `NodeBatches.draws`."""
-        return self._batches.draws(self.index(step), draw)
+    def draws(self, first: int, count: int) -> np.ndarray:
+        """Returns what a device needs to make `of_steps`. See `NodeBatches.draws`."""
+        split, steps = self._run_data.resident, np.concatenate(self._spans(first, first + count))
+        assert split is not None
+        return self._batches.draws(*all_pairs(steps, len(self._run_data.source_nodes)), split.draw)
 
     def _spans(self, first: int, end: int) -> list[range]:
         """Returns the batches of a range of steps, as ranges of indices."""

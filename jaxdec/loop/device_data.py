@@ -1,4 +1,4 @@
-"""Keeps training data that fits on the accelerator, so that the host sends only indices."""
+"""Keeps data that fits on the accelerator, so that the host sends only indices."""
 
 import functools
 from collections.abc import Callable, Hashable
@@ -11,10 +11,7 @@ from jaxdec import data
 from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.data import resident
-from jaxdec.loop.data_order import DataOrder
 from jaxdec.loop.reporting.throughput import count_tokens
-from jaxdec.loop.run_context import RunContext
-from jaxdec.loop.step_loop import Loader
 from jaxdec.run import device_memory
 from jaxdec.run.run import Run
 from jaxdec.xla import determinism
@@ -22,47 +19,61 @@ from jaxdec.xla import determinism
 PASS = "data_on_device"
 MAX_SHARE = 0.5  # Of the memory that a step leaves free. Evaluations need some too.
 
-# Host arrays and their copies, by the devices and the arrays' ids, which holding them keeps unique.
-Copies = dict[Hashable, tuple[PyTree, PyTree]]
+# Returns the batches for the results of `NodeBatches.draws`.
+Take = Callable[[np.ndarray], data.Batch]
 
 
-def loader(context: RunContext, step_bytes: Callable[[], int], copies: Copies) -> Loader | None:
-    """Returns a loader of single batches on the devices, or None if the data stays on the host.
+class DeviceData:
+    """The data on the devices. The runs of a study share it."""
 
-    `step_bytes` returns the memory that a step takes on each device. `copies` holds the data of the
-    runs that train at the same time.
-    """
-    run, placement = context.run, context.run.program.placement
-    if (split := _movable(run)) is None:
-        return None
-    key = placement.mesh or placement.device, *map(id, jax.tree.leaves(split.arrays))
-    if key not in copies:
-        if tree_bytes(split.arrays) > MAX_SHARE * (device_memory.free() - step_bytes()):
+    def __init__(self) -> None:
+        # By the devices and the ids of the host's arrays, which holding them keeps unique.
+        self._copies: dict[Hashable, tuple[PyTree, PyTree]] = {}
+
+    def train(self, run: Run, step_bytes: Callable[[], float]) -> Take | None:
+        """Moves a run's training data, unless it must stay on the host.
+
+        `step_bytes` returns the memory that a step takes on each device.
+        """
+        program, split = run.program, run.data.resident
+        if split is None or program.shares or _has_padded_text(run):
             return None
-        split.check()
-        copies[key] = split.arrays, placement.replicate(split.arrays)
-    _, arrays = copies[key]
-    order = DataOrder(run.data, int(context.state.step), context.position)
-    take = _jitted(split.take, jax.tree.leaves(run.program.abstract_batch())[0].sharding)
+        if tree_bytes(split.arrays) > run.settings.steps * tree_bytes(program.abstract_batch()):
+            return None  # Sending the run's batches takes less time.
+        if (arrays := self._copy(run, split, step_bytes)) is None:
+            return None
+        if program.placement.mesh is None:
+            return functools.partial(_jitted(split.take, None), arrays)
+        take = _jitted(split.take, jax.tree.leaves(program.abstract_batch())[0].sharding)
+        return lambda draws: take(arrays, program.placement.put_batch(draws))
 
-    def load(step: int, count: int) -> data.Batch:
-        draws = order.draws(step, split.draw)
-        return take(arrays, draws if placement.mesh is None else placement.put_batch(draws))
+    def _copy(
+        self, run: Run, split: resident.Resident, step_bytes: Callable[[], float]
+    ) -> PyTree | None:
+        placement = run.program.placement
+        if PASS in run.settings.disable_passes or device_memory.limit() is None:
+            return None
+        if jax.process_count() > 1:
+            return None
+        key = placement.mesh or placement.device, *map(id, jax.tree.leaves(split.arrays))
+        if key not in self._copies:
+            if tree_bytes(split.arrays) > MAX_SHARE * (device_memory.free() - step_bytes()):
+                return None
+            split.check()
+            self._copies[key] = split.arrays, split.join(placement.replicate(split.arrays))
+        return self._copies[key][1]
 
-    return load
 
+def _has_padded_text(run: Run) -> bool:
+    """Returns whether counting a batch's tokens needs its values, which the host must then have."""
 
-def _movable(run: Run) -> resident.Resident | None:
-    """Returns the training split, if the run's devices could make its batches."""
-    train = run.data.dataset.train
-    if PASS in run.settings.disable_passes or device_memory.limit() is None:
-        return None
-    if train is None or run.data.shares or jax.process_count() > 1:
-        return None
-    if (split := resident.of(train)) is None:
-        return None
-    batch = jax.tree.map(lambda x: x[np.newaxis], train.take(np.zeros(1, int)))
-    return None if count_tokens(batch) else split  # The host counts the tokens of each batch.
+    def count(value: int) -> int:
+        like = run.program.batches[0]
+        return count_tokens(
+            jax.tree.map(lambda x: np.full((1, *x.shape), value).astype(x.dtype), like)
+        )
+
+    return len({count(-1), count(0), count(1)}) > 1
 
 
 @functools.lru_cache(8)

@@ -306,6 +306,7 @@ def _describe(
         "pushes": run.program.pushes,
         "masses": None if masses is None else masses.tolist(),
         **_shares(run.program),
+        **({"group": group} if (group := run.program.placement.group) else {}),
         **({} if revision is None else {loss_weights.REVISION: revision.describe()}),
     }
 

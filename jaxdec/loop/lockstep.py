@@ -16,6 +16,7 @@ import numpy as np
 from jaxdec import data
 from jaxdec.distributed import hosts
 from jaxdec.errors import CheckpointError, TrainingDivergedError, TrainingInterruptedError
+from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.reporter import Reporter
 from jaxdec.loop.stepper import Stepper
 
@@ -77,7 +78,7 @@ class Lockstep:
                 batches[i] = stepper.put(reporter.clock.fetch(load, self._pending, phase))
         self._is_intact = False
         with first.clock.dispatching(self._pending):
-            result = stepper(batches, step)
+            result = stepper(batches, step, count)
         if step == self._start and (note := stepper.note) is not None:
             first.context.log.note(note)
         # The metrics of call k − 1 are fetched once call k is dispatched: the device never
@@ -212,7 +213,11 @@ class Lockstep:
             del self.active[run]
 
 
-def train(groups: Sequence[Lockstep], progress: Callable[[int], None] = lambda steps: None) -> None:
+def train(
+    groups: Sequence[Lockstep],
+    on_device: DeviceData,
+    progress: Callable[[int], None] = lambda steps: None,
+) -> None:
     """Trains groups of runs until all have ended. `progress` gets the steps of each call.
 
     The groups take turns to start a step. JAX does not wait for it, so their devices work at once.
@@ -221,6 +226,9 @@ def train(groups: Sequence[Lockstep], progress: Callable[[int], None] = lambda s
       TrainingInterruptedError: A run was asked to stop. All runs are saved.
     """
     requests = [x.context.terminated for group in groups for x in group.reporters]
+    for group in groups:
+        with group.scope():
+            group.stepper.start(on_device)
     try:
         while running := [group for group in groups if not group.has_ended]:
             for group in running:

@@ -1,5 +1,6 @@
 """Takes several steps of a small model in one call, because a call takes longer than its step."""
 
+import dataclasses
 import functools
 import time
 from collections.abc import Callable, Sequence
@@ -14,56 +15,45 @@ from jaxdec import data
 from jaxdec._arrays import tree_bytes
 from jaxdec.config.settings import Settings
 from jaxdec.loop.data_order import DataOrder, DataPosition
+from jaxdec.loop.device_data import Take
 from jaxdec.loop.reporter import intervals
-from jaxdec.run import device_memory, execution
 from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
-from jaxdec.workdir.state import TrainState
+from jaxdec.workdir.state import AXES, TrainState
 from jaxdec.xla import footprint
 from jaxdec.xla.dispatch import PhasedJit
 from jaxdec.xla.per_node import SimulatedFunction
 from jaxdec.xla.small_programs import SmallProgram
 
-# The most that the batches of one call hold, and the time that it should take at most.
-CALL_BYTES = 2**23
-CALL_SECONDS = 0.25
+CALL_SECONDS = 0.25  # The time that a call should take at most.
 
 Metrics = dict[str, jax.Array]
 Loader = Callable[[int, int], data.Batch]
 
 
-def check_memory(program: Program, run_data: RunData) -> "StepLoop | None":
-    """Compiles what will train a run, and returns its loop if it has one.
-
-    Raises:
-      ConfigError: A program does not fit on the device.
-    """
-    step, state = program.train_step(), program.abstract_state()
-    others = step.abstract_others()
-    chosen = execution.choose(program, run_data, step.lifted, state, *others)
-    if chosen.steps != "loop":
-        size = device_memory.largest_step_bytes(program, program.phases[: program.settings.steps])
-        device_memory.check(program, size=size)
-        return None
-    loop = StepLoop(step.lifted, program, chosen.rounds)
-    with device_memory.report_compilation():
-        size = loop.peak_memory(state, *others)
-    device_memory.check(program, size=size)
-    return loop
-
-
 def loader(
-    run_data: RunData, start: int, loop: "StepLoop | None", position: DataPosition | None = None
+    run_data: RunData,
+    start: int,
+    loop: "StepLoop | None",
+    position: DataPosition | None = None,
+    take: Take | None = None,
 ) -> Loader:
     """Returns a function that loads the batches of a call, given its first step and their number.
 
     The calls must follow each other from step `start` on. Without a loop, each takes one step.
     With a loop, it keeps the latest batches, so that they can be asked for ahead of time.
-    `position` says how much of the data the steps before `start` have used.
+    `position` says how much of the data the steps before `start` have used. With `take`, the
+    device makes the batches.
     """
     order = DataOrder(run_data, start, position)
-    if loop:
-        return functools.lru_cache(1)(order.of_steps)
+
+    def on_device(step: int, count: int) -> data.Batch:
+        assert take is not None
+        draws = order.draws(step, count)
+        return take(loop.padded(draws) if loop else draws)
+
+    if take or loop:
+        return functools.lru_cache(1)(on_device if take else order.of_steps)
     batches = order.batches()
     return lambda step, count: next(batches)
 
@@ -77,19 +67,27 @@ class StepLoop:
       step: The step of all nodes, `(state, batch, *others, phase=) -> (state, metrics)`.
       program: The run's program.
       rounds: See `Execution`.
+      stacked_axes: If the states and batches of several runs are stacked, the axis of the runs in
+        each of `others`.
 
     Attributes:
       capacity: The most steps in one call.
     """
 
-    def __init__(self, step: PhasedJit, program: Program, rounds: str):
+    def __init__(
+        self,
+        step: PhasedJit,
+        program: Program,
+        rounds: str,
+        stacked_axes: Sequence[int | None] = (),
+    ):
         assert isinstance(step, SimulatedFunction)
         settings = program.settings
-        fitting = CALL_BYTES // max(1, tree_bytes(program.abstract_batch()))
+        fitting = program.small_bytes // max(1, tree_bytes(program.abstract_batch()))
         # XLA would compile a different body for a loop of one step.
         self.capacity = max(2, min(fitting, *intervals(settings)))
-        self._nodes = settings.nodes
-        self._batch = program.abstract_batch()
+        self._rows = self.capacity * settings.nodes
+        leading = self.capacity, settings.nodes
         distinct, branches = np.unique(program.phases, return_inverse=True)
 
         def any_step(*like: Any) -> Callable[..., tuple[TrainState, Metrics]]:
@@ -103,6 +101,7 @@ class StepLoop:
         def train_steps(
             state: TrainState, batches: data.Batch, count: int, *others: Any
         ) -> tuple[TrainState, Metrics]:
+            batches = jax.tree.map(lambda x: x.reshape(*leading, *x.shape[1:]), batches)
             chosen = any_step(state, jax.tree.map(lambda x: x[0], batches), *others)
 
             def take_step(state: TrainState, i: Any) -> tuple[TrainState, Metrics]:
@@ -117,44 +116,50 @@ class StepLoop:
             metrics = jax.tree.map(lambda x: jnp.zeros((self.capacity, *x.shape), x.dtype), shapes)
             return lax.fori_loop(0, count, body, (state, metrics))
 
-        placement = program.placement
-        self._train_steps = SmallProgram(
-            train_steps, placement.platform, placement.compiler_options
-        )
+        def train_runs(states: TrainState, *rest: Any) -> tuple[TrainState, Metrics]:
+            # With a step for each run, `vmap` would compute all rounds and select one.
+            common = dataclasses.replace(states, step=states.step[0])
+            of_runs = jax.vmap(train_steps, (AXES, 0, None, *stacked_axes), (AXES, 0))
+            new, metrics = of_runs(common, *rest)
+            return dataclasses.replace(new, step=jnp.full_like(states.step, new.step)), metrics
 
-    def prepare(self, state: TrainState, *others: Any) -> None:
-        """Starts to compile the loop for such arguments, without waiting for that."""
-        batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._batch)
-        self._train_steps.prepare(*self._arguments(state, batch, *others))
+        placement, f = program.placement, train_runs if stacked_axes else train_steps
+        self._program = SmallProgram(f, placement.platform, placement.compiler_options)
 
-    def peak_memory(self, state: TrainState, *others: Any) -> int:
-        """Returns the bytes on the device during a call, which reuses what this compiles."""
-        batch = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._batch)
-        compiled = self._train_steps.compiled(*self._arguments(state, batch, *others))
-        return footprint.peak(footprint.buffers(compiled))
-
-    def of_runs(self, calls: Sequence[tuple[Any, ...]]) -> list[tuple[TrainState, Metrics]]:
-        """Takes one step per batch, and returns each run's new state and metrics [capacity, nodes].
-
-        Each of `calls` holds a run's state, the batches of consecutive steps as [steps × nodes,
-        examples, ...], and the further arguments of the step. On a CPU, the runs share the cores.
-        """
-        if len(calls) == 1:  # Handing a small model's call to a thread takes a quarter of its time.
-            return [self._train_steps(*self._arguments(*calls[0]))]
-        started = [self._train_steps.start_on_next_core(*self._arguments(*each)) for each in calls]
-        return [results() for results in started]
-
-    def _arguments(self, state: TrainState, batches: data.Batch, *others: Any) -> tuple[Any, ...]:
-        count = len(jax.tree.leaves(batches)[0]) // self._nodes
-        return state, jax.tree.map(self._padded, batches), np.int32(count), *others
-
-    def _padded(self, x: np.ndarray) -> np.ndarray:
-        x = x.reshape(len(x) // self._nodes, self._nodes, *x.shape[1:])
-        if len(x) == self.capacity:
+    def padded(self, x: Any) -> Any:
+        """Fills up an array of the batches [steps × nodes, ...] to the `capacity`."""
+        if len(x) == self._rows:
             return x
-        padded = np.zeros((self.capacity, *x.shape[1:]), x.dtype)
+        padded = np.zeros((self._rows, *x.shape[1:]), x.dtype)
         padded[: len(x)] = x
         return padded
+
+    def abstract(self, batch: data.Batch) -> data.Batch:
+        """Returns the shapes of a run's `padded` batches, given those of a step."""
+        return jax.tree.map(lambda x: x.update(shape=(self._rows, *x.shape[1:])), batch)
+
+    def prepare(self, state: TrainState, batches: data.Batch, *others: Any) -> None:
+        """Starts to compile the loop for such arguments, without waiting for that."""
+        self._program.prepare(state, batches, np.int32(1), *others)
+
+    def peak_memory(self, state: TrainState, batches: data.Batch, *others: Any) -> int:
+        """Returns the bytes on the device during a call, which reuses what this compiles."""
+        compiled = self._program.compiled(state, batches, np.int32(1), *others)
+        return footprint.peak(footprint.buffers(compiled))
+
+    def of_runs(
+        self, calls: Sequence[tuple[Any, ...]], count: int
+    ) -> list[tuple[TrainState, Metrics]]:
+        """Takes `count` steps, and returns each run's new state and metrics [capacity, nodes].
+
+        Each of `calls` holds a state, its `padded` batches, and the further arguments of the step.
+        On a CPU, the calls share the cores.
+        """
+        calls = [(state, batches, np.int32(count), *others) for state, batches, *others in calls]
+        if len(calls) == 1:  # Handing a small model's call to a thread takes a quarter of its time.
+            return [self._program(*calls[0])]
+        started = [self._program.start_on_next_core(*each) for each in calls]
+        return [results() for results in started]
 
 
 class StepsPerCall:

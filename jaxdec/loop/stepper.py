@@ -9,10 +9,12 @@ import jax
 import numpy as np
 
 from jaxdec import data
+from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.console import if_slow
 from jaxdec.errors import ConfigError
-from jaxdec.loop import batched, device_data, step_loop
+from jaxdec.loop import batched, step_loop
+from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.run_context import RunContext
 from jaxdec.loop.step_loop import Metrics, StepLoop
 from jaxdec.run import device_memory, execution
@@ -26,18 +28,19 @@ class Stepper:
 
     A call takes one step, or for a small model a `StepLoop` of several. Runs with shared programs
     are stacked under `jax.vmap` if they fit on the device together, and otherwise take turns. On a
-    CPU, runs in a loop share the cores.
+    CPU, runs in a loop share the cores instead.
+
+    A new stepper begins to compile, so that others can train meanwhile. `start` waits for that.
 
     Args:
       contexts: Runs at the same step, with the same model structure, loss and topology.
       programs: The jitted functions that simulated runs share, or None if each compiles its own.
       rates: Each run's learning rate, which the shared programs take as an argument.
-      copies: The data on the devices, which the steppers of a study share.
       loop: A single run's loop, if that has been compiled already.
 
     Attributes:
       execution: How the steps execute.
-      next_count: Returns the number of steps for a call that begins at a step.
+      next_count: Returns the number of steps for a call that begins at a step, after `start`.
     """
 
     def __init__(
@@ -45,24 +48,22 @@ class Stepper:
         contexts: Sequence[RunContext],
         programs: batched.SharedPrograms | None = None,
         rates: Sequence[float] = (),
-        copies: device_data.Copies | None = None,
         loop: StepLoop | None = None,
     ):
-        self._runs = [context.run for context in contexts]
+        self._contexts, self._runs = contexts, [context.run for context in contexts]
         self._program, self._say = self._runs[0].program, contexts[0].log.note
         self._states: Any = [context.state for context in contexts]
-        self._loop, self._width, self._called = loop, 0, set[Hashable]()
+        self._loop, self._called = loop, set[Hashable]()
+        self._width = 0  # The size of the stack, or 0 if the runs take turns.
         self._own: TrainStep | None = None  # The first run's step, unless it uses a shared one.
-        if programs and all(batched.can_share_step(run.program) for run in self._runs):
-            step_bytes = self._share_steps(programs, rates)
+        can_share = all(batched.can_share_step(run.program) for run in self._runs)
+        self._shared = programs if can_share else None
+        if self._shared:
+            self._share_steps(self._shared, rates)
         else:
-            step_bytes = self._use_own_steps()
-        copies = {} if copies is None else copies
-        self._loaders = self._make_loaders(contexts, functools.cache(step_bytes), copies)
-        self.next_count = step_loop.StepsPerCall(self._program.settings, self._loop).next_count
+            self._use_own_steps()
 
-    def _use_own_steps(self) -> Callable[[], int]:
-        """Gives each run its own step. Returns a function that tells the memory of a call."""
+    def _use_own_steps(self) -> None:
         program, state = self._program, self._states[0]
         steps = [run.program.train_step() for run in self._runs]
         self._own = steps[0]
@@ -71,60 +72,86 @@ class Stepper:
         self.execution = self._choose(self._own.lifted, may_loop=len(steps) == 1)
         if self._loop is None and self.execution.steps == "loop":
             self._loop = StepLoop(self._own.lifted, program, self.execution.rounds)
-            self._loop.prepare(state, *self._others[0])
+            self._loop.prepare(*self._example())
         self._states = list(map(self._own.pack, self._states))
-        return functools.partial(device_memory.first_step_bytes, program)
 
-    def _share_steps(
-        self, programs: batched.SharedPrograms, rates: Sequence[float]
-    ) -> Callable[[], int]:
-        """Gives all runs one step. Returns a function that tells the memory of a call."""
-        runs, program = self._runs, self._program
-        is_shared = batched.have_same_frozen(runs)
+    def _share_steps(self, programs: batched.SharedPrograms, rates: Sequence[float]) -> None:
+        runs, is_shared = self._runs, batched.have_same_frozen(self._runs)
         frozen = [jax.device_put(x.program.model.frozen) for x in (runs[:1] if is_shared else runs)]
         own = [batched.rate_and_seed(x.settings, rate) for x, rate in zip(runs, rates, strict=True)]
         self._others = [(frozen[i % len(frozen)], x) for i, x in enumerate(jax.device_put(own))]
-        is_alone = max(len(runs), programs.width) == 1
-        may_loop = is_alone or program.placement.platform == "cpu"
-        may_loop &= all(run.data.reads_table for run in runs)
+        may_loop = len({(run.data.reads_table, run.data.resident is None) for run in runs}) == 1
         self.execution = self._choose(programs.step_one, may_loop=may_loop)
+        width = max(len(runs), programs.width)
+        can_stack = is_shared and width > 1 and batched.can_stack(runs, self.execution)
+        self._use_shared(programs, width if can_stack else 0)
+
+    def _use_shared(self, programs: batched.SharedPrograms, width: int) -> None:
+        """Selects the programs for a stack of `width` runs, and starts to compile them."""
+        self._width, program = width, self._program
+        step = programs.step_all if width else programs.step_one
+        self._steps = [_bind(step, *others) for others in self._others]
         if self.execution.steps == "loop":
-            self._loop = programs.loop(self.execution.rounds)
-        first = self._states[0], frozen[0], own[0]
-        if (
-            is_shared
-            and not (is_alone or self._loop)
-            and all(run.program.batch_shapes == 1 for run in runs)
-            # Other generators draw different numbers under `vmap`.
-            and jax.random.key_impl(jax.random.key(0)) == "threefry2x32"
-            and self.execution.nodes == "vmap"
-            and programs.fits(len(runs), *first)
-        ):
-            self._width = programs.width = max(len(runs), programs.width)
-            self._states = batched.stack(self._padded(self._states))
-            self._steps = [_bind(programs.step_all, frozen[0], batched.stack(self._padded(own)))]
-            return functools.partial(programs.stacked_bytes, len(runs), *first)
-        self._steps = [_bind(programs.step_one, *others) for others in self._others]
-        arguments = self._states[0], program.abstract_batch(), *self._others[0]
-        return functools.partial(programs.step_one.peak_memory, *arguments, phase=self.phase(0))
+            self._loop = programs.loop(self.execution.rounds, is_stacked=width > 0)
+            self._loop.prepare(*self._example())
+        elif program.placement.platform != "cpu":  # There, compiling would only take its cores.
+            for phase in self._phases:
+                step.prepare(*self._example(), phase=phase)
 
     def _choose(self, step: Any, *, may_loop: bool) -> execution.Execution:
         arguments = self._states[0], *self._others[0]
         run_data = self._runs[0].data
         return execution.choose(self._program, run_data, step, *arguments, may_loop=may_loop)
 
+    def _example(self) -> tuple[Any, ...]:
+        """Returns arguments like those of a call, before the states are stacked."""
+        batch, state, others = self._program.abstract_batch(), self._states[0], self._others[0]
+        batch = self._loop.abstract(batch) if self._loop else batch
+        if not self._width:
+            return state, batch, *others
+        frozen, own = others
+        states, batches, owns = jax.eval_shape(batched.stack, [(state, batch, own)] * self._width)
+        return states, batches, frozen, owns
+
+    @property
+    def _phases(self) -> list[int]:
+        return list(dict.fromkeys(self._program.phases[: self._program.settings.steps]))
+
+    def _call_bytes(self) -> int:
+        """Returns the memory that a call takes on each device."""
+        if self._loop:
+            return self._loop.peak_memory(*self._example())
+        if not self._shared:
+            return device_memory.first_step_bytes(self._program)
+        step = self._shared.step_all if self._width else self._shared.step_one
+        return max(step.peak_memory(*self._example(), phase=phase) for phase in self._phases)
+
+    def start(self, on_device: DeviceData) -> None:
+        """Puts the states and the data where the calls need them."""
+        call_bytes = functools.cache(self._call_bytes)
+        limit = device_memory.limit() if self._width else None
+        # The runs keep their initial states.
+        if self._shared and limit and call_bytes() + tree_bytes(self._states) > limit:
+            self._use_shared(self._shared, 0)
+            call_bytes.cache_clear()
+        self._loaders = self._make_loaders(on_device, call_bytes)
+        if self._shared and self._width:
+            self._shared.width, (frozen, _) = self._width, self._others[0]
+            self._states = batched.stack(self._padded(self._states))
+            self._others = [(frozen, batched.stack(self._padded([x for _, x in self._others])))]
+            self._steps = [_bind(self._shared.step_all, *self._others[0])]
+        self.next_count = step_loop.StepsPerCall(self._program.settings, self._loop).next_count
+
     def _make_loaders(
-        self,
-        contexts: Sequence[RunContext],
-        step_bytes: Callable[[], int],
-        copies: device_data.Copies,
+        self, on_device: DeviceData, call_bytes: Callable[[], int]
     ) -> list[step_loop.Loader]:
         """Returns each run's loader. Runs with the same data and seed load each batch once."""
+        contexts = self._contexts
 
         def make(context: RunContext) -> step_loop.Loader:
-            on_device = None if self._loop else device_data.loader(context, step_bytes, copies)
-            start, position = int(context.state.step), context.position
-            load = on_device or step_loop.loader(context.run.data, start, self._loop, position)
+            run, start = context.run, int(context.state.step)
+            take = on_device.train(run, call_bytes)
+            load = step_loop.loader(run.data, start, self._loop, context.position, take)
             return functools.lru_cache(1)(load) if len(contexts) > 1 else load
 
         keys = [
@@ -155,36 +182,41 @@ class Stepper:
 
     def put(self, batches: data.Batch) -> data.Batch:
         """Moves the result of `load` to where a call needs it."""
-        is_placed = self._loop or self._width or _is_on_device(batches)
+        if self._loop:
+            return jax.tree.map(self._loop.padded, batches)
+        is_placed = self._width or _is_on_device(batches)
         return batches if is_placed else self._program.put_batch(batches)
 
-    def __call__(self, batches: Mapping[int, data.Batch], step: int) -> Any:
-        """Starts the steps of the runs in `batches`, and returns without waiting for them.
+    def __call__(self, batches: Mapping[int, data.Batch], step: int, count: int) -> Any:
+        """Starts `count` steps of the runs in `batches`, and returns without waiting for them.
 
         The states of the other runs mean nothing from then on.
         """
         program, phase = self._program, self.phase(step)
         shapes = [x.shape for x in jax.tree.leaves(batches)] if program.batch_shapes > 1 else []
         if (kind := (phase, *shapes)) in self._called:
-            return self._call(batches, phase)
+            return self._call(batches, phase, count)
         self._called.add(kind)
-        count = 1 if self._loop else program.executables
-        with if_slow(self._say, f"compiling step {len(self._called)} of {count}"):
-            return self._call(batches, phase)
+        total = 1 if self._loop else program.executables
+        with if_slow(self._say, f"compiling step {len(self._called)} of {total}"):
+            return self._call(batches, phase, count)
 
-    def _call(self, batches: Mapping[int, data.Batch], phase: Any) -> Any:
-        if self._width:
-            # A run that has ended stays in the stack, which is cheaper than compiling another.
+    def _call(self, batches: Mapping[int, data.Batch], phase: Any, count: int) -> Any:
+        states = self._states
+        if self._width:  # The stack is like one run.
+            # A run that has ended stays in it, which is cheaper than compiling another.
             filler = next(iter(batches.values()))
             filled = self._padded([batches.get(i, filler) for i in range(len(self._runs))])
             stack = batched.stack if _is_on_device(filler) else _stack_on_host
-            self._states, stacked = self._steps[0](self._states, stack(filled), phase=phase)
-            return stacked
+            states, batches = [states], {0: stack(filled)}
         if self._loop:
-            calls = [(self._states[i], own, *self._others[i]) for i, own in batches.items()]
-            results = self._loop.of_runs(calls)
+            calls = [(states[i], own, *self._others[i]) for i, own in batches.items()]
+            results = self._loop.of_runs(calls, count)
         else:
-            results = [self._steps[i](self._states[i], x, phase=phase) for i, x in batches.items()]
+            results = [self._steps[i](states[i], x, phase=phase) for i, x in batches.items()]
+        if self._width:
+            self._states, stacked = results[0]
+            return stacked
         metrics = {}
         for i, result in zip(batches, results, strict=True):
             self._states[i], metrics[i] = result

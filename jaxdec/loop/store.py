@@ -139,6 +139,13 @@ class Store:
         self.records = self.agreed(read_records(folder))
         return True
 
+    def earlier_group(self) -> int | None:
+        """Returns `Placement.group` of the run that has saved the newest checkpoint, if any."""
+        with contextlib.suppress(DamagedCheckpointError):  # `start` deals with that.
+            if saved := self._newest():
+                return saved.log().get("group")
+        return None
+
     def _look_again(self) -> None:
         """Notices the checkpoints that another job has saved while this one waited for it."""
         if self._newest() is not None:

@@ -193,11 +193,12 @@ def on_shared_devices(
     compiler_options: dict[str, Any] | None = None,
     disable_passes: str | Collection[str] = (),
     vmapped: bool | None = None,
+    group: int = 1,
 ) -> PhasedJit:
     """Like `on_mesh`, but each device along the mesh axis "node" holds several consecutive nodes.
 
     As with `simulate`, the axis name "node" covers all nodes, and `vmapped=False` makes the nodes
-    of a device take turns. The node axis of an argument must be its first.
+    of a device take turns, `group` at a time. The node axis of an argument must be its first.
     """
     disabled = passes.parse(disable_passes)
     at_once = vmapped is not False or "node_by_node" in disabled
@@ -208,10 +209,14 @@ def on_shared_devices(
         return jax.lax.with_sharding_constraint(x, NamedSharding(mesh, _axis_spec(axis, ("node",))))
 
     def over_nodes(of_node: Callable[..., Any]) -> Callable[..., Any]:
-        if not at_once:
+        if not at_once and group == 1:
             return functools.partial(jax.lax.map, of_node)
-        platform = mesh.devices.flat[0].platform
-        return kernel_gradients.with_batch_groups(jax.vmap(of_node), platform, disabled)
+        in_groups = functools.partial(jax.lax.map, of_node, batch_size=group)
+        mapped, platform = (
+            jax.vmap(of_node) if at_once else in_groups,
+            mesh.devices.flat[0].platform,
+        )
+        return kernel_gradients.with_batch_groups(mapped, platform, disabled)
 
     def lifted(*args: Any, **static: Any) -> Any:
         per_node = bind_keywords(f, static, "node")

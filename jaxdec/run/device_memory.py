@@ -165,7 +165,8 @@ def _for_step(program: Program) -> str:
             "off longer conversations"
         )
     remedies = ["a larger accumulate", "a smaller batch_size"]
-    remedies += ["vmapped=False"] * (is_shared and settings.vmapped is not False)
+    takes_turns = settings.vmapped is False or program.placement.group == 1
+    remedies += ["vmapped=False"] * (is_shared and not takes_turns)
     if settings.model_name in ("gpt", "transformer"):
         remedies += ["config.model.remat=True"] * (not settings.config.model.remat)
     return _for_copies(program, *remedies)

@@ -13,9 +13,9 @@ from jaxdec.xla.dispatch import PhasedJit
 from jaxdec.xla.jaxprs import has_convolution, work_of
 from jaxdec.xla.per_node import SimulatedFunction
 
-# With a larger batch for all nodes, the cost of a call no longer matters.
-MAX_BATCH_BYTES = 2**20
-MAX_TAPE_BYTES = 2**28  # The weights of all workers, of which a tape holds up to three copies.
+MIN_LOOP_STEPS = 8  # If fewer batches fit into a call, the cost of a call no longer matters.
+# The most weights of all nodes that a tape, or the runs of a study on a CPU, hold several times.
+MAX_COPIED_BYTES = 2**28
 # On a CPU, a convolution takes up to ten times as long in a loop. A tape still pays if a gradient
 # has fewer FLOPs than this, and the run has enough gradients to repay compiling it.
 MAX_TAPE_FLOPS, MIN_TAPE_GRADIENTS = 4e6, 900
@@ -61,9 +61,10 @@ def choose(
       may_loop: False if the caller can take only single steps.
     """
     settings, is_cpu = program.settings, program.placement.platform == "cpu"
-    may_loop &= run_data.reads_table and "step_loop" not in settings.disable_passes
+    is_in_memory = run_data.reads_table or not (is_cpu or run_data.resident is None)
+    may_loop &= is_in_memory and "step_loop" not in settings.disable_passes
     if not isinstance(step, PhasedJit):
-        fits = weight_bytes(program.model, settings.nodes) <= MAX_TAPE_BYTES
+        fits = weight_bytes(program.model, settings.nodes) <= MAX_COPIED_BYTES
         tapes = may_loop and fits and settings.mesh.data == 1
         if tapes and is_cpu:
             equations = step.trace(state, program.batches[0], *others).jaxpr.eqns
@@ -79,7 +80,8 @@ def choose(
     if not step.is_one_program(*arguments, phase=phase):
         return Execution("node_by_node", "single", rounds)
     is_plain = not (program.dynamic_rounds or program.shares or jax.process_count() > 1)
-    loops = may_loop and is_plain and program.is_small and tree_bytes(batch) <= MAX_BATCH_BYTES
+    has_small_batches = MIN_LOOP_STEPS * tree_bytes(batch) <= program.small_bytes
+    loops = may_loop and is_plain and program.is_small and has_small_batches
     # On a CPU, the convolutions of vmapped nodes take twice as long inside a loop.
     if not loops or (is_cpu and has_convolution(step.trace(*arguments, phase=phase).jaxpr.eqns)):
         return Execution("vmap", "single", rounds)

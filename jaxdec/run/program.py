@@ -281,7 +281,12 @@ class Program:
         placement = self.placement
         if placement.mesh is not None or "step_loop" in placement.disable_passes:
             return False
-        return weight_bytes(self.model, placement.n) <= sharing.SMALL_BYTES
+        return weight_bytes(self.model, placement.n) <= self.small_bytes
+
+    @property
+    def small_bytes(self) -> int:
+        """The size of the weights, or of one call's batches, up to which calls set the pace."""
+        return sharing.SMALL_BYTES * (1 if self.placement.platform == "cpu" else 8)
 
     @property
     def batch_shapes(self) -> int:

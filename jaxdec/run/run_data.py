@@ -10,6 +10,7 @@ import numpy as np
 from jaxdec import data
 from jaxdec.config.settings import Settings
 from jaxdec.data import partition, prefetch, sources
+from jaxdec.data.resident import Resident, as_resident
 from jaxdec.distributed.placement import Placement
 from jaxdec.run import reading
 from jaxdec.run.processes import Processes
@@ -97,6 +98,11 @@ class RunData:
     def reads_table(self) -> bool:
         """Whether the training examples are rows of arrays. See `NodeBatches.of_steps`."""
         return getattr(self._sample_batches, "is_table", False)
+
+    @functools.cached_property
+    def resident(self) -> Resident | None:
+        """The training examples in the form that a device keeps, if they have one."""
+        return None if self.dataset.train is None else as_resident(self.dataset.train)
 
     def batches(self, start: int = 0) -> Iterator[data.Batch]:
         """Returns the batches of `source_nodes`, beginning at step `start`."""

@@ -17,7 +17,8 @@ from jaxdec._typing import PyTree
 from jaxdec.config import random_graphs
 from jaxdec.console import ProgressBar, silenced
 from jaxdec.errors import CheckpointError, ConfigError, TrainingDivergedError
-from jaxdec.loop import batched, device_data, idle_devices, lifecycle, lockstep
+from jaxdec.loop import batched, idle_devices, lifecycle, lockstep, memory_check
+from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.reporter import Reporter
 from jaxdec.loop.reporting.metrics import history_of, logged_by_callbacks, with_nan
 from jaxdec.loop.results.result import Result
@@ -26,10 +27,10 @@ from jaxdec.loop.stepper import Stepper
 from jaxdec.loop.store import Store
 from jaxdec.migration import corrections
 from jaxdec.models import builders
-from jaxdec.run import device_memory, loss_weights
+from jaxdec.run import device_memory, execution, loss_weights
 from jaxdec.run.memo import Memo
 from jaxdec.run.processes import JAX_PROCESSES, Processes
-from jaxdec.run.program import Program
+from jaxdec.run.program import Program, weight_bytes
 from jaxdec.run.run import Run
 from jaxdec.studies import module_state, training_loss
 from jaxdec.studies.outcome import Outcome
@@ -37,9 +38,7 @@ from jaxdec.trainer import trainer
 from jaxdec.trainer.experiment import Experiment
 from jaxdec.workdir import lock, workdir
 
-# Limits for one batch of runs: their number, and the parameters of all their nodes.
-MAX_RUNS = 32
-MAX_BYTES = 2**28
+MAX_RUNS = 32  # On one device at a time. Each has open files and threads.
 
 
 @dataclasses.dataclass(eq=False)
@@ -154,17 +153,20 @@ class TrialFamily:
         self.naming = naming
         self.steps = example.settings.steps
         self.idle_note = idle_devices.note(example.settings)
-        if _is_measured(example.program):
-            device_memory.check(example.program)
-        self.capacity = _batch_size(example, len(trials), most or MAX_RUNS)
+        self.capacity = 0
+        if _is_measured(example.program) and not _fits(example.program):
+            memory_check.check(example)  # Its nodes take turns, or it is refused before any trains.
+        else:
+            self.capacity = _batch_size(example, len(trials), most or MAX_RUNS)
         self.code_may_differ = code_may_differ
         self.ignores_weights = loss_weights.are_ignored(example)
         self.all_reduces = not example.settings.algorithm.gossips
         has_rates = self.capacity and len({trial.rate for trial in trials}) > 1
         traces_rate = has_rates and batched.can_trace_rate(example.program, with_rate)
         self._with_rate = with_rate if traces_rate else None
-        # `Programs` keep one run's frozen parameters in memory, beside those of the next.
-        self._shares = len(trials) > 1 and tree_bytes(example.program.model.frozen) <= MAX_BYTES
+        # `SharedPrograms` keep one run's frozen parameters in memory, beside those of the next.
+        frozen = tree_bytes(example.program.model.frozen)
+        self._shares = len(trials) > 1 and frozen <= execution.MAX_COPIED_BYTES
 
     @property
     def has_ended(self) -> bool:
@@ -189,16 +191,23 @@ class TrialFamily:
 
 
 def capacity(program: Program) -> int:
-    """Returns how many simulated runs of this size fit into `MAX_BYTES`, and on one device."""
-    count = MAX_BYTES // (
-        program.model.bytes * program.settings.nodes + tree_bytes(program.model.frozen)
-    )
-    if not (count and _is_measured(program)):
+    """Returns how many simulated runs of this size may train on one device at a time.
+
+    The memory of an accelerator decides. On a CPU, and in place of a mesh, only small runs pay.
+    """
+    count = execution.MAX_COPIED_BYTES // weight_bytes(program.model, program.settings.nodes)
+    is_simulated = program.placement.mesh is None
+    if not (_is_measured(program) and (count or is_simulated)):
         return count
     devices = program.placement.n // program.placement.nodes_per_device
     # Runs that are stacked keep their initial states too.
     each = devices * device_memory.step_bytes(program) + tree_bytes(program.abstract_state())
-    return min(count, int((device_memory.limit() or 0) / each))
+    fitting = int((device_memory.limit() or 0) / each)
+    return fitting if is_simulated else min(count, fitting)
+
+
+def _fits(program: Program) -> bool:
+    return device_memory.step_bytes(program) <= (device_memory.limit() or math.inf)
 
 
 def _is_measured(program: Program) -> bool:
@@ -258,7 +267,7 @@ def train(families: Sequence[TrialFamily], console: Console) -> Iterator[Sequenc
 
     def at_once(some: Sequence[_Batch]) -> Iterator[list[Trial]]:
         with silenced():
-            has_trained = _train_at_once(devices, some, bar)
+            has_trained = _train_in_turns(devices, some, bar)
         trainer.release_memory()
         if has_trained:
             yield [trial for batch in some for trial in batch.trials]
@@ -275,8 +284,8 @@ def train(families: Sequence[TrialFamily], console: Console) -> Iterator[Sequenc
             trainer.release_memory()
             bar.advance(family.steps)
             yield [trial]
-        for first in range(0, len(batches), len(devices)):
-            yield from at_once(batches[first : first + len(devices)])
+        for some in _filling(batches, len(devices)):
+            yield from at_once(some)
 
 
 def _check_same_loss(families: Sequence[TrialFamily]) -> None:
@@ -309,6 +318,24 @@ def _divided(wholes: Sequence[_Batch], devices: int) -> list[_Batch]:
         # The larger batches come first, so that the others can be padded to their compiled size.
         batches += [whole._replace(trials=whole.trials[i::count]) for i in range(count)]
     return batches
+
+
+def _turns(batches: Sequence[_Batch], devices: int) -> list[Sequence[_Batch]]:
+    return [batches[first : first + devices] for first in range(0, len(batches), devices)]
+
+
+def _filling(batches: Sequence[_Batch], devices: int) -> Iterator[list[_Batch]]:
+    """Yields one batch for each device at a time, and for accelerators as many more as fit."""
+    chosen: list[_Batch] = []
+    used = 0.0
+    for turn in _turns(batches, devices):
+        share = max(len(batch.trials) / batch.family.capacity for batch in turn)
+        if chosen and (used + share > 1 or device_memory.limit() is None):
+            yield chosen
+            chosen, used = [], 0.0
+        chosen, used = [*chosen, *turn], used + share
+    if chosen:
+        yield chosen
 
 
 def _train_alone(trial: Trial) -> None:
@@ -356,7 +383,7 @@ class _Device:
     def programs(
         self, batch: _Batch, code: Hashable, context: RunContext, rate: float
     ) -> batched.SharedPrograms | None:
-        """Returns the `Programs` of a run. They are new unless an earlier run has the same code."""
+        """Returns a run's programs. They are new unless an earlier run has the same code."""
         key = batch.family, batch.rate, code
         if key not in self._programs:
             self._programs[key] = programs = batch.family.programs(context.run)
@@ -378,16 +405,46 @@ def _reporter(context: RunContext, programs: batched.SharedPrograms | None) -> R
     return reporter
 
 
-def _train_at_once(devices: Sequence[_Device], batches: Sequence[_Batch], bar: ProgressBar) -> bool:
-    """Trains one batch on each device, or returns False if the runs set modules differently."""
-    end = bar.completed + sum(len(batch.trials) * batch.family.steps for batch in batches)
-    stores: dict[Trial, Store] = {}
-    contexts, means = {}, {}
-    groups: dict[lockstep.Lockstep, list[Trial]] = {}
-    copies: device_data.Copies = {}
+def _train_in_turns(
+    devices: Sequence[_Device], batches: Sequence[_Batch], bar: ProgressBar
+) -> bool:
+    """Trains one batch on each device at a time, while the later ones compile.
+
+    Returns False, without training, if the runs set modules differently.
+    """
+    turns, on_device = list[_Turn](), DeviceData()
     with contextlib.ExitStack() as stack:
+        # Runs must end in the opposite order in which they start, as they install signal handlers.
+        for some in reversed(_turns(batches, len(devices))):
+            turn = stack.enter_context(_Turn())
+            if not turn.build(devices, some, is_first=not turns):
+                return False
+            turns.append(turn)
+        for device in devices:
+            device.keep_only([programs for turn in turns for programs in turn.programs])
+        while turns:
+            turns.pop().train(on_device, bar)
+    return True
+
+
+class _Turn(contextlib.ExitStack):
+    """Runs that train at the same time. Leaving the `with` block closes their workdirs."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.programs: list[batched.SharedPrograms | None] = []
+        self._stores: dict[Trial, Store] = {}
+        self._groups: dict[lockstep.Lockstep, list[Trial]] = {}
+        self._steps = 0
+
+    def build(
+        self, devices: Sequence[_Device], batches: Sequence[_Batch], *, is_first: bool
+    ) -> bool:
+        """Starts a batch on each device. Returns False if a later run sets a module."""
+        stores, contexts = self._stores, {}
         for device, batch in zip(devices, batches, strict=False):
             scope = functools.partial(device.scope, batch.family)
+            self._steps += len(batch.trials) * batch.family.steps
             with scope():
                 alike = collections.defaultdict(list)
                 first_with: dict[float | None, Run] = {}  # By the learning rate.
@@ -397,28 +454,33 @@ def _train_at_once(devices: Sequence[_Device], batches: Sequence[_Batch], bar: P
                     if trial.sets_module:
                         for each in devices:
                             each.keep_only(())
-                        if stores:  # These runs have yet to trace functions and to read data.
+                        if stores or not is_first:  # They have yet to trace and to read data.
                             return False
                     if not batch.family.code_may_differ:
                         first_with.setdefault(trial.rate, run)
                     code, model = batch.family.code_of(run), run.program.model
                     shared = trial.memo.setdefault(code, run.shared, (model.params, model.frozen))
                     stores[trial] = Store(dataclasses.replace(run, shared=shared), trial.folder)
-                    if context := stack.enter_context(lifecycle.start_run(stores[trial])):
+                    if context := self.enter_context(lifecycle.start_run(stores[trial])):
                         contexts[trial] = context
                         # A kill can leave runs at different steps.
                         start = int(context.state.step)
                         programs = device.programs(batch, code, context, trial.rate or 0.0)
                         alike[programs, start].append(trial)
-                device.keep_only([programs for programs, _ in alike])
                 for (programs, _), trials in alike.items():
                     members = [contexts[trial] for trial in trials]
-                    rates = [trial.rate or 0.0 for trial in trials]
                     reporters = [_reporter(context, programs) for context in members]
-                    stepper = Stepper(members, programs, rates, copies)
-                    groups[lockstep.Lockstep(reporters, stepper, scope)] = trials
+                    stepper = Stepper(members, programs, [trial.rate or 0.0 for trial in trials])
+                    self._groups[lockstep.Lockstep(reporters, stepper, scope)] = trials
+                    self.programs.append(programs)
+        return True
+
+    def train(self, on_device: DeviceData, bar: ProgressBar) -> None:
+        """Trains the runs, closes their workdirs, and ends their trials."""
+        stores, groups, means = self._stores, self._groups, {}
+        end = bar.completed + self._steps
         bar.advance(sum(group.step * len(trials) for group, trials in groups.items()))
-        lockstep.train(list(groups), bar.advance)
+        lockstep.train(list(groups), on_device, bar.advance)
         for group, trials in groups.items():
             for i, (trial, ending) in enumerate(zip(trials, group.endings(), strict=True)):
                 if isinstance(ending, TrainingDivergedError):
@@ -429,7 +491,7 @@ def _train_at_once(devices: Sequence[_Device], batches: Sequence[_Batch], bar: P
                     with group.scope():
                         means[trial] = group.active[i].mean_model(group.stepper.state(i))
         bar.advance(end - bar.completed)
-    for trial, store in stores.items():
-        if store.summary:
-            trial.end(store.run, store, means.get(trial))
-    return True
+        self.close()
+        for trial, store in stores.items():
+            if store.summary:
+                trial.end(store.run, store, means.get(trial))

@@ -207,6 +207,7 @@ class StoredState:
         - "nodes": the number of nodes, if their common state is saved once.
         - "pushes": `Program.pushes`.
         - "masses": `Program.masses`.
+        - "group": `Placement.group`.
         """
         path = self._paths[0] / "log" / "metadata"
         with self._reading():

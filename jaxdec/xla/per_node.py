@@ -67,7 +67,13 @@ class SimulatedFunction(PhasedJit):
         whether `jax.vmap` is faster, and later calls keep that choice.
       compiler_options: XLA options. On CPUs, they apply only to the vmapped function.
       disable_passes: The optimizations to leave out. See `passes`.
+
+    Attributes:
+      group: Without `vmapped`, the number of nodes whose local stages run under one `vmap`. It
+        must divide the number of nodes, and be set before the first call.
     """
+
+    group = 1
 
     def __init__(
         self,
@@ -93,7 +99,7 @@ class SimulatedFunction(PhasedJit):
 
         super().__init__(lifted, donate_argnums, None, compiler_options, disable_passes)
         self.vmapped = "node_by_node" in disable_passes or vmapped
-        self._options, self._rewrites = compiler_options, "cpu_rewrites" not in disable_passes
+        self._options, self._disabled = compiler_options, disable_passes
         self._f, self._in_axes, self._out_axes = f, in_axes, out_axes
         self._programs: dict[Any, _NodeExecutables | None] = {}
         self._known: dict[str, jax.stages.Compiled] = {}
@@ -123,6 +129,11 @@ class SimulatedFunction(PhasedJit):
         if programs is None:
             return self._rounds.peak_memory(*args, **static)
         return programs.peak_memory()
+
+    def prepare(self, *args: Any, **static: Any) -> None:
+        """Starts to compile a call under one `vmap`, without waiting for that."""
+        if self._node_executables(args, static) is None:
+            self._rounds.prepare(*args, **static)
 
     def switch(self, phases: Sequence[int], *args: Any) -> Callable[..., Any]:
         """Returns `f(index, *args)`, which runs the round `phases[index]` for a traced index."""
@@ -173,7 +184,8 @@ class SimulatedFunction(PhasedJit):
             nodes,
             self._known,
             self._options,
-            self._rewrites,
+            self._disabled,
+            self.group,
         )
         if self.vmapped is None:
             self.vmapped = not programs.is_faster
@@ -222,10 +234,12 @@ class _NodeExecutables:
         nodes: int,
         compiled: dict[str, jax.stages.Compiled],
         accelerator_options: compiler.Options | None,
-        rewrites: bool,
+        disable_passes: Collection[str],
+        group: int,
     ):
         leaves, structure = jax.tree.flatten(args)
-        self._out_axes, self._nodes = out_axes, nodes
+        self._out_axes, self._nodes, self._group = out_axes, nodes, group
+        self._disabled = disable_passes
         one = jax.eval_shape(
             lambda leaves: _node_slices(0, leaves, axes), list(map(_shape, leaves))
         )
@@ -245,7 +259,7 @@ class _NodeExecutables:
         first = 1 + len(self._constants)
         self._donated = [i for i, is_donated in enumerate(donated, first) if is_donated]
         self._is_cpu = jax.default_backend() == "cpu"
-        self._rewrites = rewrites and self._is_cpu
+        self._rewrites = self._is_cpu and "cpu_rewrites" not in disable_passes
         self._options = cpu_effort.options() if self._rewrites else {}
         if not self._is_cpu:
             self._options = accelerator_options or {}
@@ -265,7 +279,8 @@ class _NodeExecutables:
 
     def __str__(self) -> str:
         memory: Any = self._local_executable.memory_analysis()
-        return f"{self._at_once} at a time, {memory.temp_size_in_bytes / 1e6:,.0f} MB for each"
+        each = memory.temp_size_in_bytes / self._group
+        return f"{self._at_once * self._group} at a time, {each / 1e6:,.0f} MB for each"
 
     def peak_memory(self) -> int:
         """Returns the bytes that the larger of the two stages needs, with all arguments."""
@@ -312,7 +327,7 @@ class _NodeExecutables:
                 values = stack(values, np.int32(node), found)
 
         each = _threads().map if self._at_once > 1 else map
-        list(each(compute, range(self._nodes)))
+        list(each(compute, range(0, self._nodes, self._group)))
         arguments = joint.arguments(joint.tables, [*values, *leaves])
         return joint.result(together(*arguments))
 
@@ -326,7 +341,7 @@ class _NodeExecutables:
     def _local_executable(self) -> jax.stages.Compiled:
         """The executable for the part of a step that needs no other node, such as backpropagation.
 
-        It takes the node's index, and the arguments stacked over all nodes.
+        It takes the index of the group's first node, and the arguments stacked over all nodes.
         """
         closed, options = self._halves.alone, self._options
         if self._rewrites:
@@ -337,13 +352,26 @@ class _NodeExecutables:
         def alone(node: Any, leaves: Any) -> list[jax.Array]:
             return function(*[node] * self._halves.indices, *_node_slices(node, leaves, axes))
 
+        def in_group(first: Any, leaves: Any) -> list[jax.Array]:
+            own = [
+                x if axis is None else lax.dynamic_slice_in_dim(x, first, self._group, axis)
+                for x, axis in zip(leaves, axes, strict=True)
+            ]
+            indices = [first + jnp.arange(self._group, dtype=np.int32)] * self._halves.indices
+            of_group = jax.vmap(function, [0] * len(indices) + axes, axis_size=self._group)
+            platform = default_device().platform
+            return kernel_gradients.with_batch_groups(of_group, platform, self._disabled)(
+                *indices, *own
+            )
+
         taken = [*itertools.compress(self._shapes, self._halves.takes)]
-        jitted = jax.jit(determinism.for_options(alone, options), keep_unused=True)
+        local = determinism.for_options(alone if self._group == 1 else in_group, options)
+        jitted = jax.jit(local, keep_unused=True)
         return self._compile_once(jitted.lower(NUMBER, taken), options)
 
     @functools.cached_property
     def _stack(self) -> jax.stages.Compiled:
-        """An executable that writes one node's outputs into its row of [nodes, ...] arrays.
+        """An executable that writes a group's outputs into its rows of [nodes, ...] arrays.
 
         The arrays are updated in place.
         """
@@ -352,7 +380,7 @@ class _NodeExecutables:
             pairs = zip(values, found, strict=True)
             return [lax.dynamic_update_index_in_dim(of_all, x, node, 0) for of_all, x in pairs]
 
-        found = self._halves.alone.out_avals
+        found = self._local_executable.out_info
         stacker = jax.jit(stack, donate_argnums=0)
         return self._compile_once(stacker.lower(self.values, NUMBER, found), self._options)
 

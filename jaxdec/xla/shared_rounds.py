@@ -19,6 +19,7 @@ from jax import lax
 from jaxdec._arrays import shape_and_dtype
 from jaxdec._typing import PyTree
 from jaxdec.xla import compiler, donation, footprint, internals
+from jaxdec.xla.background import BackgroundCompiler
 from jaxdec.xla.jaxprs import calls_python, free_inputs
 
 _UNKNOWN: Any = object()
@@ -124,6 +125,7 @@ class SharedRounds:
         self._options, self._shares = options, shares
         self._by_code: dict[str, donation.CheckedJit] = {}
         self._by_call: dict[Hashable, _CompiledRound | None] = {}
+        self._background = BackgroundCompiler()
 
     @property
     def programs(self) -> list[donation.CheckedJit]:
@@ -131,19 +133,26 @@ class SharedRounds:
         return [self._jitted, *self._by_code.values()]
 
     def __call__(self, *args: Any, **kwargs: Any) -> PyTree:
+        self._background.wait()
         shared, leaves = self._find(args, kwargs)
         if shared is None:
             return self._jitted(*args, **kwargs)
         return shared.round.result(shared.program(*shared.round.arguments(shared.tables, leaves)))
 
+    def prepare(self, *args: Any, **kwargs: Any) -> None:
+        """Starts to compile a call, without waiting for that."""
+        self._background.start(self._lower(args, kwargs))
+
     def peak_memory(self, *args: Any, **kwargs: Any) -> int:
         """Returns the bytes on the device during a call, which reuses what this compiles."""
+        self._background.wait()
+        return footprint.peak(footprint.buffers(self._lower(args, kwargs).compile()))
+
+    def _lower(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> jax.stages.Lowered:
         shared, leaves = self._find(args, kwargs)
         if shared is None:
-            lowered = self._jitted.lower(*args, **kwargs)
-        else:
-            lowered = shared.program.lower(*shared.round.arguments(shared.tables, leaves))
-        return footprint.peak(footprint.buffers(lowered.compile()))
+            return self._jitted.lower(*args, **kwargs)
+        return shared.program.lower(*shared.round.arguments(shared.tables, leaves))
 
     def _find(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]

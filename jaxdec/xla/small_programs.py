@@ -9,6 +9,7 @@ from typing import Any
 import jax
 
 from jaxdec.xla import determinism
+from jaxdec.xla.background import BackgroundCompiler
 from jaxdec.xla.compiler import IF_TINY, Options
 from jaxdec.xla.jaxprs import bytes_written, has_convolution
 from jaxdec.xla.per_node import cores
@@ -22,7 +23,7 @@ class SmallProgram:
 
     Args:
       f: The function.
-      platform: The platform of the device. On any but "cpu", this is just `jax.jit`.
+      platform: The platform of the device. On any but "cpu", calls do not run side by side.
       options: XLA options.
     """
 
@@ -31,10 +32,14 @@ class SmallProgram:
         self._options = options
         self._is_cpu = platform == "cpu"
         self._compiled: dict[Hashable, Future[jax.stages.Compiled]] = {}
+        self._background = BackgroundCompiler()
 
     def prepare(self, *arguments: Any) -> None:
         """Traces the function for such arguments, and starts to compile it in another thread."""
-        self._for_cpu(arguments)
+        if self._is_cpu:
+            self._for_cpu(arguments)
+        else:
+            self._background.start(self._jitted.lower(*arguments))
 
     def compiled(self, *arguments: Any) -> jax.stages.Compiled:
         """Returns the executable that a call with such arguments runs."""
@@ -61,6 +66,7 @@ class SmallProgram:
 
     def _for_cpu(self, arguments: tuple[Any, ...]) -> Future[jax.stages.Compiled] | None:
         """Returns the program for these arguments, or None if `jax.jit` must make the call."""
+        self._background.wait()
         config: Any = jax.config
         if not self._is_cpu or config.jax_disable_jit or config.jax_debug_nans:
             return None

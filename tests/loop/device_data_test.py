@@ -9,8 +9,9 @@ import pytest
 import jaxdec
 from jaxdec import data
 from jaxdec.data import resident
-from jaxdec.data.dataset import NodeBatches, Subset
+from jaxdec.data.dataset import NodeBatches, Subset, all_pairs
 from jaxdec.data.indexed import ArraySource
+from jaxdec.data.text import tokens
 from jaxdec.data.vision import images
 from jaxdec.distributed.placement import Placement
 from jaxdec.errors import ConfigError
@@ -27,18 +28,23 @@ SPLITS = {
     "augmented": images.ImageExamples(PIXELS, LABELS, *NORMS, images.crop_and_flip),
 }
 SPLITS["subset"] = Subset(SPLITS["augmented"], RNG.permutation(40)[:30])
+FILES = tokens.TokenShards([RNG.integers(2**16, size=n).astype(np.uint16) for n in (61, 3, 44)])
+SPLITS["tokens"] = tokens.Windows(FILES, FILES.ends, context=4)
 TRAIN = {"x": RNG.normal(size=(96, 8)).astype("f"), "y": RNG.normal(size=96).astype("f")}
 
 
 @pytest.mark.gpu("arrays", "subset")
 @pytest.mark.parametrize("name", SPLITS)
-def test_a_device_makes_the_batches_of_the_host(name):
-    split, parts = resident.of(SPLITS[name]), np.array_split(np.arange(len(SPLITS[name])), 3)
-    batches = NodeBatches(SPLITS[name], parts, batch_size=4, seed=5, steps=9)
-    take = jax.jit(split.take)
-    for step in range(9):
-        made, expected = take(split.arrays, batches.draws(step, split.draw)), batches[step]
-        jax.tree.map(np.testing.assert_array_equal, made, jax.device_put(expected))
+def test_a_device_makes_the_batches_of_the_host(name, monkeypatch):
+    monkeypatch.setattr(tokens, "_PIECE", 30)
+    examples = SPLITS[name]
+    split, parts = resident.as_resident(examples), np.array_split(np.arange(len(examples)), 3)
+    batches = NodeBatches(examples, parts, batch_size=4, seed=5, steps=9)
+    expected = jax.tree.map(lambda *x: np.concatenate(x), *(batches[i] for i in range(2, 9)))
+    draws = batches.draws(*all_pairs(np.arange(2, 9), 3), split.draw)
+    made = jax.jit(split.take)(split.join(split.arrays), draws)
+    jax.tree.map(np.testing.assert_array_equal, made, jax.device_put(expected))
+    jax.tree.map(np.testing.assert_array_equal, batches.of_steps(2, 7), expected)
 
 
 @pytest.fixture
@@ -74,7 +80,7 @@ def fit(passes=SINGLE, loss=loss, **fields):
 
 
 @pytest.mark.slow
-@pytest.mark.gpu("skipping")
+@pytest.mark.gpu("skipping", "loop", "tape")
 @pytest.mark.parametrize(
     "fields",
     [
@@ -82,11 +88,13 @@ def fit(passes=SINGLE, loss=loss, **fields):
         dict(data={"partition": "reshuffled"}, seed=3),
         dict(lift="mesh", nodes=16),
         dict(lift="mesh", nodes=2, mesh={"data": 2}),
+        dict(passes=[], skip_batches=[(2, 4)], log_every=4),
+        dict(passes=[], engine="async", clock={"seconds": 0.1}, topology="ring"),
     ],
-    ids=["skipping", "reshuffled", "shared devices", "mesh"],
+    ids=["skipping", "reshuffled", "shared devices", "mesh", "loop", "tape"],
 )
 def test_a_run_has_the_bits_of_one_with_its_data_on_the_host(fields, copies):
-    expected = fit(ON_HOST, **fields)
+    expected = fit(**fields | {"passes": [*fields.get("passes", SINGLE), device_data.PASS]})
     assert copies() == 0
     found = fit(**fields)
     assert copies() == 1
@@ -130,15 +138,24 @@ def test_the_runs_of_a_study_share_one_copy(copies):
 
 @pytest.mark.slow
 def test_data_that_leaves_too_little_room_stays_on_the_host(copies):
-    fit(train={name: np.broadcast_to(x[0], (2**21, *x.shape[1:])) for name, x in TRAIN.items()})
+    train = {name: np.broadcast_to(x[0], (2**21, *x.shape[1:])) for name, x in TRAIN.items()}
+    fit(train=train, steps=2**18, eval_every=1, callbacks=[lambda progress: progress.stop()])
     assert copies() == 0
 
 
 @pytest.mark.slow
-def test_the_tokens_of_text_are_still_counted(copies):
+def test_data_of_which_a_run_reads_little_stays_on_the_host(copies):
+    fit(steps=2)
+    assert copies() == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("length", [8, 3])
+def test_the_tokens_of_text_are_still_counted(length, copies):
     text = {"tokens": np.ones((32, 8), np.int32)}
-    result = fit(train=text, loss=lambda w, batch: jnp.mean(batch["tokens"] @ w))
-    assert result.summary["tokens_per_second"] > 0
+    text |= {"attention_mask": np.tile(np.arange(8) < length, (32, 1))} if length < 8 else {}
+    summary = fit([], lambda w, batch: jnp.mean(batch["tokens"] @ w), train=text).summary
+    assert summary["tokens_per_second"] / summary["examples_per_second"] == pytest.approx(length)
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import pytest
 import jaxdec
 from jaxdec import console
 from jaxdec.errors import ConfigError
-from jaxdec.loop import step_loop, stepper
+from jaxdec.loop import memory_check, stepper
 from jaxdec.run import device_memory
 
 X = np.ones((32, 250), np.float32)
@@ -31,7 +31,7 @@ def too_large(monkeypatch):
         raise ConfigError("the step is too large")
 
     monkeypatch.setattr(device_memory, "limit", lambda: 2**40)
-    monkeypatch.setattr(step_loop, "check_memory", refuse)
+    monkeypatch.setattr(memory_check, "check", refuse)
     return calls
 
 

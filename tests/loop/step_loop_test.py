@@ -42,9 +42,9 @@ def counts(monkeypatch):
     """Gets the number of steps of each call of a loop."""
     found, call = [], step_loop.StepLoop.of_runs
 
-    def counted(loop, calls):
-        found.extend(len(batches) // 4 for _, batches, *_ in calls)
-        return call(loop, calls)
+    def counted(loop, calls, count):
+        found.extend([count] * len(calls))
+        return call(loop, calls, count)
 
     monkeypatch.setattr(step_loop.StepLoop, "of_runs", counted)
     return found

@@ -75,11 +75,11 @@ def test_the_check_measures_the_executable_that_runs(name, on_cpu, card, monkeyp
 @pytest.mark.slow
 @pytest.mark.weekly("mesh")
 @pytest.mark.parametrize("lift", ["simulate", "mesh"])
-def test_nodes_that_only_fit_in_turn_are_told_so(lift, card, tmp_path):
+def test_nodes_that_must_be_vmapped_but_only_fit_in_turn_are_told_so(lift, card, tmp_path):
     fit(lift=lift, nodes=64, vmapped=False)
     card.memory = 2 * card.peak
     with pytest.raises(ConfigError, match=r"a step needs .* vmapped=False"):
-        fit(lift=lift, nodes=64, workdir=tmp_path / "run")
+        fit(lift=lift, nodes=64, vmapped=True, workdir=tmp_path / "run")
     fit(lift=lift, nodes=64, vmapped=False, workdir=tmp_path / "run")  # The workdir is still free.
 
 
@@ -95,7 +95,7 @@ def test_runs_are_stacked_if_they_fit(room, is_tiny, on_cpu, card, monkeypatch):
     with jax.default_device(jax.devices()[0]):
         np.testing.assert_allclose(compare(seeds=3)[0].model, on_cpu, atol=1e-6)
     assert (card.peak > 2 * one) == (room > 3)
-    assert card.compiled["jit_step_all"] == is_tiny
+    assert card.compiled["jit_train_runs"] == (is_tiny or room > 3)
 
 
 @pytest.mark.slow

@@ -106,7 +106,7 @@ def test_the_compiler_may_run_out_before_the_check(monkeypatch, tmp_path):
     monkeypatch.setattr(jax.stages.Lowered, "compile", exhaust)
     fails("in training with batch_size=2.*larger accumulate", *TASK, workdir=tmp_path)
     assert not (tmp_path / "config.json").exists()
-    with pytest.raises(DeviceMemoryError, match=r"compiling a step takes more.*larger accumulate"):
+    with pytest.raises(DeviceMemoryError, match=r"variant 'gossip': .*larger accumulate"):
         jaxdec.compare(np.zeros(1024, "f"), TASK[1], **OPTIONS, variants={"gossip": {}})
 
 

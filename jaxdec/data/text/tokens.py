@@ -1,10 +1,14 @@
 """Cuts token streams into sequences for language modelling."""
 
+import functools
 from collections.abc import Sequence
 
 import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
 
 from jaxdec.data.dataset import Batch, IndexableSplit
+
+_PIECE = 2**27  # The tokens that are read from a file at a time, on their way to a device.
 
 
 class TokenShards:
@@ -15,7 +19,7 @@ class TokenShards:
     """
 
     def __init__(self, arrays: Sequence[np.ndarray]):
-        self._arrays = arrays
+        self.arrays = arrays
         self.ends = np.cumsum([len(array) for array in arrays])
 
     def __getitem__(self, positions: np.ndarray) -> np.ndarray:
@@ -23,7 +27,7 @@ class TokenShards:
         shards = np.searchsorted(self.ends, positions, side="right")
         for shard in np.unique(shards):
             inside = shards == shard
-            tokens[inside] = self._arrays[shard][positions[inside] - self.ends[shard]]
+            tokens[inside] = self.arrays[shard][positions[inside] - self.ends[shard]]
         return tokens
 
 
@@ -55,13 +59,25 @@ class Windows(IndexableSplit):
         begins = np.concatenate([[0], ends[:-1]])
         counts = np.maximum(ends - begins - 1, 0) // context
         within = np.arange(counts.sum()) - np.repeat(np.cumsum(counts) - counts, counts)
-        self._tokens = tokens
+        self._tokens, self._ends = tokens, ends
         self._span = np.arange(context + 1)
         self._starts = np.repeat(begins, counts) + within * context
         self.groups = np.repeat(np.arange(len(ends)), counts)
 
     def __len__(self) -> int:
         return len(self._starts)
+
+    @functools.cached_property
+    def pieces(self) -> list[np.ndarray]:
+        """All sequences in order, as views of the files with the shape [some, context + 1]."""
+        tokens, length = self._tokens, len(self._span)
+        if isinstance(tokens, TokenShards):
+            files = tokens.arrays
+        else:
+            files = np.split(tokens, self._ends[:-1])
+        rows = (sliding_window_view(x, length)[:: length - 1] for x in files if len(x) >= length)
+        most = max(1, _PIECE // length)
+        return [x[first : first + most] for x in rows for first in range(0, len(x), most)]
 
     def take(self, indices: np.ndarray, rng: np.random.Generator | None = None) -> Batch:
         del rng  # text is not augmented

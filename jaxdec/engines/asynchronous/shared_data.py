@@ -56,11 +56,17 @@ class Rotation:
         return self._of_node((self._worker + step) % self._nodes)
 
 
-def table_reader(run_data: RunData) -> Callable[[np.ndarray, np.ndarray], Batch]:
-    """Returns a function `(workers, numbers)` that stacks these batches of data that are arrays."""
+def all_batches(run_data: RunData) -> tuple[NodeBatches, Callable[..., tuple[Any, Any]]]:
+    """Returns all nodes' batches, and a function from workers and numbers to steps and nodes."""
     n, turns = run_data.settings.nodes, rotates(run_data)
     source = run_data.node_batches(None, run_data.settings.steps * n)
-    return lambda workers, numbers: source.at(numbers, (workers + turns * numbers) % n)
+    return source, lambda workers, numbers: (numbers, (workers + turns * numbers) % n)
+
+
+def table_reader(run_data: RunData) -> Callable[[np.ndarray, np.ndarray], Batch]:
+    """Returns a function `(workers, numbers)` that stacks these batches of data in memory."""
+    source, place = all_batches(run_data)
+    return lambda workers, numbers: source.at(*place(workers, numbers))
 
 
 class _RotatingPlan(StepsPlan):

@@ -21,8 +21,8 @@ from jaxdec.engines.asynchronous import build, replica, shared_data
 from jaxdec.engines.asynchronous.replica import Snapshot
 from jaxdec.engines.node import NodeModel, make_pure_gradient
 from jaxdec.engines.simulator.ad_psgd import TimingOnlyReplica
-from jaxdec.loop.step_loop import CALL_BYTES
-from jaxdec.run import execution
+from jaxdec.loop.device_data import DeviceData
+from jaxdec.run import device_memory, execution
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.workdir.state import TrainState
@@ -53,6 +53,16 @@ def make(run: Run, start: TrainState, count: int) -> "ReplicaTape | None":
     )
 
 
+def _reader(run: Run) -> Callable[[np.ndarray, np.ndarray], PyTree]:
+    """Returns a function `(workers, numbers)` that stacks these batches on host or device."""
+    # A gradient's memory is unknown until the tape is compiled, so it gets most of the device.
+    take = DeviceData().train(run, lambda: 0.75 * device_memory.free())
+    if take is None or (split := run.data.resident) is None:
+        return shared_data.table_reader(run.data)
+    source, place = shared_data.all_batches(run.data)
+    return lambda workers, numbers: take(source.draws(*place(workers, numbers), split.draw))
+
+
 class Tape(abc.ABC):
     """The updates that have yet to be computed.
 
@@ -60,9 +70,9 @@ class Tape(abc.ABC):
     """
 
     def __init__(self, run: Run, width: int):
-        self._read, self._width = shared_data.table_reader(run.data), width
+        self._read, self._width = _reader(run), width
         self._frozen = jax.device_put(run.program.model.frozen)
-        fitting = CALL_BYTES // max(1, tree_bytes(run.program.batches[0]))
+        fitting = run.program.small_bytes // max(1, tree_bytes(run.program.batches[0]))
         self._capacity = max(2, min(fitting, _STEPS * run.settings.nodes))
         self._updates: list[tuple[int, ...]] = []
         self._metrics: list[dict[str, float]] = []

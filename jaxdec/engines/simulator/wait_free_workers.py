@@ -43,7 +43,7 @@ def make(run: Run, start: TrainState, gradient: Callable[[], Gradient]) -> "Work
     mailboxes = [(_zeros(x.arrays, x.slots), np.zeros(x.slots, np.int32)) for x in calls]
     applied = determinism.jit(functools.partial(_applied, program, calls))
     others = program.model.frozen, *[jax.ShapeDtypeStruct((), np.int32)] * 3
-    fits = n * tree_bytes(mailboxes) <= execution.MAX_TAPE_BYTES
+    fits = n * tree_bytes(mailboxes) <= execution.MAX_COPIED_BYTES
     chosen = execution.choose(program, run.data, applied, (one, mailboxes), *others, may_loop=fits)
     if chosen.steps == "tape":
         traced = applied.trace((one, mailboxes), program.batches[0], *others)

@@ -280,7 +280,7 @@ def _is_pairs(batch: data.Batch) -> bool:
 
 
 def _is_ids(x: Any) -> bool:
-    return isinstance(x, np.ndarray) and x.ndim == 3 and x.dtype.kind in "iu"
+    return isinstance(x, np.ndarray | jax.Array) and x.ndim == 3 and x.dtype.kind in "iu"
 
 
 def _peak_seconds(program: Program, batch: data.Batch) -> float:

@@ -1,0 +1,79 @@
+"""Compiles a run's step before it trains, and makes its nodes take turns if they do not fit."""
+
+import dataclasses
+import math
+
+import jax
+
+from jaxdec._arrays import tree_bytes
+from jaxdec.errors import DeviceMemoryError
+from jaxdec.loop.step_loop import StepLoop
+from jaxdec.run import device_memory, execution
+from jaxdec.run.run import Run
+
+_COPIES = 3  # Of the state, which a step may hold however few nodes it computes at once.
+
+
+def check(run: Run, group: int | None = None) -> tuple[Run, StepLoop | None]:
+    """Returns a version of a run that fits on its devices, and its compiled loop if it has one.
+
+    Args:
+      run: A run on devices that have a `device_memory.limit`.
+      group: The nodes that it has computed at once so far, if it continues and those were not all.
+
+    Raises:
+      DeviceMemoryError: A step does not fit, however few nodes are computed at once.
+    """
+    limit, sizes = device_memory.limit() or math.inf, _group_sizes(run)
+    fixed = tree_bytes(run.program.abstract_state()) * sizes[0] // run.settings.nodes
+    if fixed > limit:
+        sizes = sizes[:1]
+    elif group in sizes:
+        sizes = sizes[sizes.index(group) :]
+    per_node = 0.0  # The least that a node's activations take, as far as that is known.
+    for size in sizes:
+        is_last = size == sizes[-1]
+        if not is_last and fixed + size * per_node > limit:
+            continue
+        try:
+            needed, loop = _compile(grouped := _in_groups(run, size))
+        except DeviceMemoryError:  # The compiler itself has run out.
+            if is_last:
+                raise
+            continue
+        if needed <= limit:
+            break
+        per_node = (needed - _COPIES * fixed) / size
+    device_memory.check(grouped.program, size=needed)
+    return grouped, loop
+
+
+def _group_sizes(run: Run) -> list[int]:
+    """Returns how many nodes a device may compute at once, in descending order."""
+    program, nodes = run.program, run.program.placement.nodes_per_device
+    is_free = program.placement.vmapped is None and jax.process_count() == 1
+    is_free &= "node_by_node" not in run.settings.disable_passes
+    if not is_free or program.objective.spans_nodes:
+        return [nodes]
+    return [size for size in range(nodes, 0, -1) if nodes % size == 0]
+
+
+def _in_groups(run: Run, size: int) -> Run:
+    if size == run.program.placement.nodes_per_device:
+        return run
+    return run.with_program(placement=dataclasses.replace(run.program.placement, group=size))
+
+
+def _compile(run: Run) -> tuple[int, StepLoop | None]:
+    """Returns the bytes of a call, and the run's loop if it has one."""
+    program = run.program
+    step, state = program.train_step(), program.abstract_state()
+    others = step.abstract_others()
+    chosen = execution.choose(program, run.data, step.lifted, state, *others)
+    with device_memory.explaining_step(program):
+        if chosen.steps != "loop":
+            phases = program.phases[: program.settings.steps]
+            return device_memory.largest_step_bytes(program, phases), None
+        loop = StepLoop(step.lifted, program, chosen.rounds)
+        with device_memory.report_compilation():
+            return loop.peak_memory(state, loop.abstract(program.abstract_batch()), *others), loop
