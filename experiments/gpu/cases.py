@@ -17,6 +17,7 @@ FEATURES = {
     ("resnet20", "ad_psgd"): ("simulated AD-PSGD", AD_PSGD),
     ("resnet20", "host_data"): ("no `data_on_device`", ["disable_passes=data_on_device"]),
     ("resnet20", "forward_kernels"): ("no `kernel_gradients`", ["disable_passes=kernel_gradients"]),
+    ("resnet20", "single_steps"): ("no `step_loop`", ["disable_passes=step_loop"]),
     ("lenet", "ad_psgd"): ("simulated AD-PSGD", AD_PSGD),
 }
 

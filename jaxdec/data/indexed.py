@@ -425,6 +425,15 @@ class InOrder:
         """Whether the examples take time to read."""
         return getattr(in_whole(self.examples, np.zeros(0, int))[0], "is_on_demand", False)
 
+    @property
+    def is_whole(self) -> bool:
+        """Whether the batches have as many examples as the split that those may be taken from."""
+        return len(self.examples) == len(in_whole(self.examples, np.zeros(0, int))[0])
+
+    def indices(self) -> list[np.ndarray]:
+        """Returns where each batch's examples are in that split."""
+        return [in_whole(self.examples, np.arange(*ends))[1] for ends in self._ranges]
+
     def only(self, numbers: Iterable[int]) -> Iterator[Batch]:
         """Returns the batches with the given numbers, without reading the others."""
         chosen = [(self.examples, np.arange(*self._ranges[i])) for i in numbers]

@@ -1,7 +1,8 @@
 """Keeps data that fits on the accelerator, so that the host sends only indices."""
 
+import dataclasses
 import functools
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Any
 
 import jax
@@ -11,8 +12,10 @@ from jaxdec import data
 from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.data import resident
+from jaxdec.data.indexed import InOrder
 from jaxdec.loop.reporting.throughput import count_tokens
 from jaxdec.run import device_memory
+from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.run import Run
 from jaxdec.xla import determinism
 
@@ -47,6 +50,22 @@ class DeviceData:
         take = _jitted(split.take, jax.tree.leaves(program.abstract_batch())[0].sharding)
         return lambda draws: take(arrays, program.placement.put_batch(draws))
 
+    def move_tests(self, run: Run, evaluation: Evaluation, step_bytes: Callable[[], float]) -> None:
+        """Lets the device make the test batches of simulated nodes, if their examples fit too."""
+
+        def moved(batches: Any) -> Iterable[data.Batch]:
+            if not isinstance(batches, InOrder) or run.program.placement.mesh is not None:
+                return batches
+            split = resident.as_resident(batches.examples)
+            if split is None or split.draw or not batches.is_whole:
+                return batches
+            if (arrays := self._copy(run, split, step_bytes)) is None:
+                return batches
+            take = functools.partial(_jitted(split.take, None), arrays)
+            return _TestBatches(take, batches.indices())
+
+        evaluation.test_sets = {name: moved(x) for name, x in evaluation.test_sets.items()}
+
     def _copy(
         self, run: Run, split: resident.Resident, step_bytes: Callable[[], float]
     ) -> PyTree | None:
@@ -62,6 +81,17 @@ class DeviceData:
             split.check()
             self._copies[key] = split.arrays, split.join(placement.replicate(split.arrays))
         return self._copies[key][1]
+
+
+@dataclasses.dataclass(frozen=True)
+class _TestBatches:
+    """Batches that a device makes whenever they are iterated over."""
+
+    take: Take
+    indices: list[np.ndarray]
+
+    def __iter__(self) -> Iterator[data.Batch]:
+        return (self.take(rows[:, np.newaxis].astype(np.int32)) for rows in self.indices)
 
 
 def _has_padded_text(run: Run) -> bool:

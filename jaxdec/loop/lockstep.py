@@ -228,7 +228,7 @@ def train(
     requests = [x.context.terminated for group in groups for x in group.reporters]
     for group in groups:
         with group.scope():
-            group.stepper.start(on_device)
+            group.stepper.start(on_device, [each.evaluation for each in group.reporters])
     try:
         while running := [group for group in groups if not group.has_ended]:
             for group in running:

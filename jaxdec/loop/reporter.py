@@ -305,6 +305,11 @@ class Reporter:
         """Returns the parameters and batch statistics of the mean model."""
         return self._evaluation.mean_model(*state.evaluated, self._run.program.node_weights(state))
 
+    @property
+    def evaluation(self) -> Evaluation:
+        """Scores the run's models."""
+        return self._evaluation
+
     def prepare_evaluation(self, state: TrainState) -> None:
         """Starts to compile the evaluation of a small model, without waiting for that."""
         self._evaluation.prepare(

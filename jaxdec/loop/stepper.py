@@ -18,6 +18,7 @@ from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.run_context import RunContext
 from jaxdec.loop.step_loop import Metrics, StepLoop
 from jaxdec.run import device_memory, execution
+from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.train_step import TrainStep
 from jaxdec.workdir.state import TrainState
 from jaxdec.xla import determinism
@@ -126,8 +127,8 @@ class Stepper:
         step = self._shared.step_all if self._width else self._shared.step_one
         return max(step.peak_memory(*self._example(), phase=phase) for phase in self._phases)
 
-    def start(self, on_device: DeviceData) -> None:
-        """Puts the states and the data where the calls need them."""
+    def start(self, on_device: DeviceData, evaluations: Sequence[Evaluation]) -> None:
+        """Puts the states and the data where the calls and the runs' `evaluations` need them."""
         call_bytes = functools.cache(self._call_bytes)
         limit = device_memory.limit() if self._width else None
         # The runs keep their initial states.
@@ -135,6 +136,8 @@ class Stepper:
             self._use_shared(self._shared, 0)
             call_bytes.cache_clear()
         self._loaders = self._make_loaders(on_device, call_bytes)
+        for run, evaluation in zip(self._runs, evaluations, strict=True):
+            on_device.move_tests(run, evaluation, call_bytes)
         if self._shared and self._width:
             self._shared.width, (frozen, _) = self._width, self._others[0]
             self._states = batched.stack(self._padded(self._states))

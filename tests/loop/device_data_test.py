@@ -102,6 +102,18 @@ def test_a_run_has_the_bits_of_one_with_its_data_on_the_host(fields, copies):
 
 
 @pytest.mark.slow
+@pytest.mark.gpu("small")
+@pytest.mark.parametrize("passes", [[], SINGLE], ids=["small", "large"])
+def test_test_sets_on_the_device_give_the_same_scores(passes, copies):
+    fields = dict(test=jax.tree.map(lambda x: x[:23] + 1, TRAIN), eval_batch=5, eval_every=4)
+    expected = fit([*passes, device_data.PASS], **fields).history
+    found = fit(passes, **fields).history
+    assert copies() == 2
+    for name in ("eval/loss", "eval/loss_nodes"):
+        np.testing.assert_equal(found[name], expected[name])
+
+
+@pytest.mark.slow
 def test_a_run_that_began_on_the_host_resumes_on_the_device(copies, tmp_path):
     def interrupt(_):
         raise KeyError

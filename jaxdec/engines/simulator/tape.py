@@ -53,10 +53,14 @@ def make(run: Run, start: TrainState, count: int) -> "ReplicaTape | None":
     )
 
 
+def reserved_bytes() -> float:
+    """Returns the memory that data on the device leaves to a simulation, which is not measured."""
+    return 0.75 * device_memory.free()
+
+
 def _reader(run: Run) -> Callable[[np.ndarray, np.ndarray], PyTree]:
     """Returns a function `(workers, numbers)` that stacks these batches on host or device."""
-    # A gradient's memory is unknown until the tape is compiled, so it gets most of the device.
-    take = DeviceData().train(run, lambda: 0.75 * device_memory.free())
+    take = DeviceData().train(run, reserved_bytes)
     if take is None or (split := run.data.resident) is None:
         return shared_data.table_reader(run.data)
     source, place = shared_data.all_batches(run.data)

@@ -16,12 +16,13 @@ from jaxdec.config.settings import Settings
 from jaxdec.engines import spmd
 from jaxdec.engines.asynchronous import build, shared_data
 from jaxdec.engines.asynchronous.reporter import means
-from jaxdec.engines.simulator import methods
+from jaxdec.engines.simulator import methods, tape
 from jaxdec.engines.simulator.ad_psgd import AdPsgd, Applied
 from jaxdec.engines.simulator.check import apply_preset
 from jaxdec.engines.simulator.statistics import GradientStatistics
 from jaxdec.engines.simulator.wait_free import WaitFree
 from jaxdec.errors import ConfigError, TrainingInterruptedError
+from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.divergence import DivergenceTracker
 from jaxdec.loop.lifecycle import start_run
 from jaxdec.loop.reporter import Reporter, due
@@ -173,6 +174,7 @@ def _train_asynchronous(
     if resumed > first:
         context.log.note(f"repeating the simulation up to step {resumed}")
     method, reporter = methods.make(config, run, origin), Reporter(context)
+    DeviceData().move_tests(run, reporter.evaluation, tape.reserved_bytes)
     context.log.amend = lambda step, metrics: {**metrics, "virtual_seconds": throughput.seconds}
     size = build.model_bytes(run.program)  # `clock.model_bytes` only sets times.
     earlier = _earlier_bytes(context, method.events) if resumed == first else 0
