@@ -13,7 +13,7 @@ from jaxdec import data
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.local_updates import LocalStepsState
 from jaxdec.gossip import Gossip
-from jaxdec.run import schedules
+from jaxdec.run import logged_loss, plateau, schedules
 from jaxdec.run.program import Program
 from jaxdec.run.step import make_node_step
 from jaxdec.topology import isolated
@@ -64,7 +64,8 @@ def _node_step(
     tx = algorithm.with_schedule(lambda _: program.settings.schedule(state.step))(ALONE)
 
     def update(grads: PyTree, outer: LocalStepsState, params: PyTree, **extra: Any) -> Any:
-        changes, inner = tx.update(grads, outer.inner, params, **extra)
+        own = plateau.held(tx.update) if logged_loss.is_followed(program) else tx.update
+        changes, inner = own(grads, outer.inner, params, **extra)
         changes = jax.tree.map(lambda u, x: jnp.asarray(u, x.dtype), changes, params)
         if program.settings.config.outer.join_warmup_steps:
             changes = jax.tree.map(lambda u: u * scale.astype(u.dtype), changes)

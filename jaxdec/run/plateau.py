@@ -42,7 +42,7 @@ def with_mean_loss(update: Update, axes: Any, weight: jax.Array | None) -> Updat
     """
 
     def common(grads: PyTree, state: PyTree, params: PyTree, **extra: Any) -> Any:
-        if (step := stepper(update, state, params, extra)) is None:
+        if (step := _stepper(update, state, params, extra)) is None:
             return update(grads, state, params, **extra)
         value = extra["value"]
         if weight is None:
@@ -56,7 +56,7 @@ def with_mean_loss(update: Update, axes: Any, weight: jax.Array | None) -> Updat
     return common
 
 
-def stepper(
+def _stepper(
     update: Update, state: PyTree, params: PyTree, extra: dict[str, Any]
 ) -> Callable[[jax.Array], Schedules] | None:
     """Returns a function from a loss to the schedules' next state, which runs nothing else.
@@ -89,13 +89,14 @@ def held(update: Update) -> Update:
     def with_held(grads: PyTree, state: PyTree, params: PyTree, **extra: Any) -> Any:
         kept = pick_leaves(state, names(state))
         # A schedule decides when its count reaches `accumulation_size`, which is positive.
-        idle = {name: jnp.full_like(kept[name], -2) for name in counts(kept)}
+        idle = {name: jnp.full_like(kept[name], -2) for name in kept if "count" in name.split(".")}
         updates, new = update(grads, replace_leaves(state, idle), params, **extra)
         return updates, replace_leaves(new, kept)
 
     return with_held
 
 
-def counts(schedules: Schedules) -> list[str]:
-    """Returns the names of the counters of the losses since each schedule's last decision."""
-    return [name for name in schedules if "count" in name.split(".")]
+def has_decided(old: Schedules, new: Schedules) -> jax.Array:
+    """Returns whether a schedule has taken a decision between two states."""
+    outcomes = (name for name in old if {"count", "avg_value"}.isdisjoint(name.split(".")))
+    return jnp.stack([old[name] != new[name] for name in outcomes]).any()

@@ -86,7 +86,10 @@ def unknown_in(program: Program) -> list[str]:
     layout = program.algorithm.layout
     params = program.model.params if layout is None else layout.show(program.model.params)
     gossip = program.gossip if program.settings.config.clock.enabled else Gossip(isolated(1))
-    return sorted(set(unknown_counters(state_shapes(inner(gossip), params, gossip))))
+    found = set(unknown_counters(state_shapes(inner(gossip), params, gossip)))
+    if not program.settings.config.clock.enabled:
+        found.discard(optax.contrib.ReduceLROnPlateauState.__name__)  # See `run.logged_loss`.
+    return sorted(found)
 
 
 def unknown_counters(state: optax.OptState) -> list[str]:

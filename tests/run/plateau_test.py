@@ -6,9 +6,14 @@ import pytest
 from flax import nnx
 
 import jaxdec
+from jaxdec.engines.asynchronous import trace
 from jaxdec.trainer import arguments
+from tests.peers.conftest import hub  # noqa: F401
+from tests.support import replays, runs
+from tests.support.host_jobs import start  # noqa: F401
 
 TARGETS, COUNTS = np.float32([0, 0, 1, 4]), np.float32([1, 5, 2, 1])
+TRACE = "trace_00000000.npz"
 PLATEAU = optax.contrib.reduce_on_plateau(0.5, patience=2, rtol=0.02, accumulation_size=2)
 
 
@@ -77,6 +82,39 @@ def test_the_schedule_gets_the_mean_loss_and_a_polyak_step_its_own(inner, lift):
 def test_all_nodes_follow_the_logged_loss(fields):
     result = fit(**fields)
     assert_follows(result, result.history["train/loss"].values())
+
+
+def logged(result):
+    """Repeats each logged loss until the schedule has decided."""
+    return np.repeat(list(result.history["train/loss"].values()), 2)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*gradients")  # Threads may get unequal shares.
+def test_asynchronous_workers_follow_the_logged_loss_and_replay(tmp_path):
+    fields = dict(engine="async", steps=150, log_every=5, workdir=tmp_path)
+    result = fit(**fields)
+    seen = sum(event.kind == "loss" for event in trace.load(tmp_path / TRACE).events[0]) - 1
+    assert_follows(result, logged(result)[: 2 * seen])
+    del fields["workdir"]
+    run = arguments.parse(np.float32(-3), loss, **options(**fields)).build()
+    assert not replays.differences(run, [trace.load(tmp_path / TRACE)])
+
+
+@pytest.mark.slow
+def test_a_peer_follows_the_logged_loss(hub, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
+    fields = dict(engine="peers", nodes=1, batch_size=2, topology={}, local_steps=5, log_every=5)
+    result = fit(optimizer=optax.chain(optax.sgd(0.0), PLATEAU), **fields)
+    assert_follows(result, logged(result), nodes=1)
+
+
+@pytest.mark.slow
+def test_mpi_processes_share_their_schedules_and_scores(start, tmp_path):  # noqa: F811
+    job = start(2, "tests.programs.common_scores", str(tmp_path))
+    out, err = job.communicate(timeout=runs.HANGS)
+    assert job.returncode == 0, out + err
+    assert out.count("checked") == 2
 
 
 def test_only_such_a_run_averages_its_loss():

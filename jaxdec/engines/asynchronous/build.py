@@ -1,8 +1,9 @@
 """Builds the workers of an asynchronous run: their models, update functions and batches."""
 
 import functools
+import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -26,7 +27,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.loop.reporting.throughput import WorkCounter
 from jaxdec.loop.run_context import RunContext
-from jaxdec.run import schedules
+from jaxdec.run import logged_loss, plateau, schedules
 from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
 from jaxdec.workdir.state import TrainState
@@ -69,13 +70,19 @@ def pairwise_average(settings: Settings, *, is_flat: bool = False) -> PairwiseAv
 
 
 def make_update_fn(
-    program: Program, *, donate: bool = False, sets_schedules: bool = True, is_nested: bool = False
+    program: Program,
+    *,
+    donate: bool = False,
+    sets_schedules: bool = True,
+    is_nested: bool = False,
+    follows_loss: bool = False,
 ) -> Update:
     """Returns a jitted function that applies the run's optimizer to one worker, without gossip.
 
     With `donate`, the function reuses the memory of the gradient and the optimizer state. With
     `sets_schedules`, the schedules in an optax transform follow `asynchronous.schedule` too. With
-    `is_nested`, it is for use inside another jitted function, and has no compiler options.
+    `is_nested`, it is for use inside another jitted function, and has no compiler options. With
+    `follows_loss`, only `Replica.follow` advances a schedule that falls on plateaus.
     """
     alone = Gossip(topology.isolated(program.settings.nodes))
     shared = program.settings.schedule
@@ -98,7 +105,8 @@ def make_update_fn(
         tx = algorithm.with_schedule(schedule)(alone)
         if STEP in program.algorithm.extra_args:
             extra = extra | {STEP: step}
-        updates, opt_state = tx.update(grads, opt_state, params, phase=0, **extra)
+        own = plateau.held(tx.update) if follows_loss else tx.update
+        updates, opt_state = own(grads, opt_state, params, phase=0, **extra)
         return optax.apply_updates(params, updates), opt_state
 
     def update(grads: PyTree, opt_state: PyTree, params: PyTree, step: int, count: int = 0) -> Any:
@@ -106,6 +114,18 @@ def make_update_fn(
         return compiled(grads, opt_state, params, step, count, extra)
 
     return update
+
+
+def loss_listener(program: Program, replicas: Sequence[Replica]) -> Callable[[float], None]:
+    """Returns a function that passes a logged loss on to the schedules of `replicas`."""
+    follow = logged_loss.follower(program)
+
+    def listen(loss: float) -> None:
+        for each in replicas:
+            each.follow(follow, loss)
+
+    listen(math.nan)  # It changes nothing, but tells a replay how the schedules advance.
+    return listen
 
 
 def warn_of_unknown_schedules(program: Program) -> None:

@@ -39,6 +39,7 @@ from jaxdec.errors import (
 )
 from jaxdec.loop.reporting.throughput import BatchTally
 from jaxdec.loop.run_context import RunContext
+from jaxdec.run import logged_loss
 from jaxdec.topology import pairs as graph
 from jaxdec.workdir.checkpoint import Window
 from jaxdec.workdir.state import TrainState
@@ -129,7 +130,8 @@ class _WorkerProcess:
         self._counts.allow(self._reporter.agenda.limit)
         # Without a worker that has its own data, the run would optimize another objective.
         self._needs_all = not (self._reporter.progress.rotates or settings.elastic)
-        update = build.make_update_fn(run.program, donate=True)
+        follows_loss = logged_loss.is_followed(run.program)
+        update = build.make_update_fn(run.program, donate=True, follows_loss=follows_loss)
         gradient_fn = node.make_gradient_fn(run.program)
         sharding = shardings.worker_shardings(jax.local_devices(), settings.mesh.data)[0]
         is_flat = world.reduce(run.program.placement.platform == "gpu", any)  # All must send alike.
@@ -143,6 +145,9 @@ class _WorkerProcess:
             shared=run.settings.shared_state,
         )
         build.compile_ahead(context, replica, gradient_fn)
+        if follows_loss:
+            self._follow_loss = build.loss_listener(run.program, [replica])
+            context.log.on_loss = self._share_loss
         self._logs = neighbour_logs.NeighbourLogs(replica.events)
         self._endpoint = MpiEndpoint(
             world,
@@ -226,6 +231,11 @@ class _WorkerProcess:
             if self._is_leader and self._announced_limit < limit <= self._counts.applied:
                 self._announced_limit = limit
                 self._transport.post_to_peers(_PROGRESS, ["counts", self._counts.known])
+
+    def _share_loss(self, loss: float) -> None:
+        """Gives all workers a loss that the leader has logged."""
+        self._transport.post_to_peers(_CHANNEL, ["loss", loss])
+        self._follow_loss(loss)
 
     def _print_warnings(self) -> None:
         while not self._warnings.empty() and self._world.rank == self._group.leader:
@@ -396,6 +406,8 @@ class _WorkerProcess:
                 case ["reported", step]:
                     self._reporter.agenda.note_report(step)
                     self._counts.allow(self._reporter.agenda.limit)
+                case ["loss", loss]:
+                    self._follow_loss(loss)
                 case ["warning", text]:
                     self._warnings.put(text)
                 case ["stop"]:

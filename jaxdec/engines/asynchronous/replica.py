@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from jaxdec._typing import PyTree
 from jaxdec.config.factories import UPDATES
@@ -16,13 +17,14 @@ from jaxdec.engines.asynchronous.averaging import PLAIN, FlatAverage, PairwiseAv
 from jaxdec.engines.node import NodeModel
 from jaxdec.errors import NotFiniteError
 from jaxdec.models.adapters.base import pick_leaves, replace_leaves
+from jaxdec.run.logged_loss import Follow
 from jaxdec.xla import determinism
 
 # (gradient, optimizer state, parameters, step[, count]) → (parameters, optimizer state).
 Update = Callable[..., tuple[PyTree, PyTree]]
 
 PATIENCE = 60.0  # Seconds that a restarting worker waits for its pending global snapshot.
-KINDS = ("read", "apply", "snapshot", "average", "abandon", "cut", "lend", "join")
+KINDS = ("read", "apply", "snapshot", "average", "abandon", "cut", "lend", "join", "loss")
 
 
 class Snapshot(NamedTuple):
@@ -37,7 +39,7 @@ class Event(NamedTuple):
     """One read or change of a worker's model, recorded so that the run can be replayed."""
 
     kind: str  # One of `KINDS`.
-    number: int  # Identifies the gradient, exchange, global snapshot or restart.
+    number: int  # Identifies the gradient, exchange, global snapshot or restart, or holds a loss.
     step: int = 0  # For "apply": the step of the learning-rate schedule.
 
 
@@ -310,6 +312,15 @@ class Replica:
             self._is_computing = False
             self._changed_params()
             self._gradients += 1
+
+    def follow(self, follow: Follow, loss: float) -> None:
+        """Gives the optimizer's schedules a mean loss that the run has logged.
+
+        The event holds the bits of that loss. See `run.logged_loss`.
+        """
+        with self._changed:
+            self.events.add("loss", int(np.float32(loss).view(np.int32)))
+            self._model = self._model._replace(opt_state=follow(self._model.opt_state, loss))
 
     def cut(self, number: int) -> Cut:
         """Captures this worker's state for a checkpoint or an evaluation of all workers.

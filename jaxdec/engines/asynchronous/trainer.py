@@ -18,6 +18,7 @@ from jaxdec.engines.mpi import trainer as mpi
 from jaxdec.loop.lifecycle import start_run
 from jaxdec.loop.run_context import RunContext
 from jaxdec.loop.store import Store
+from jaxdec.run import logged_loss
 from jaxdec.run.run import Run
 from jaxdec.topology import pairs as graph
 
@@ -52,13 +53,17 @@ def train(context: RunContext) -> dict[str, Any]:
     cuts = Cuts(group)
     reporter = AsyncReporter(context, group, cuts)
     every = shardings.worker_shardings(jax.local_devices(), settings.mesh.data)
-    update, gradient_fn = build.make_update_fn(run.program), node.make_gradient_fn(run.program)
+    follows_loss = logged_loss.is_followed(run.program)
+    update = build.make_update_fn(run.program, follows_loss=follows_loss)
+    gradient_fn = node.make_gradient_fn(run.program)
     first = reporter.progress.gradients
     make_replica = functools.partial(build.replica, is_flat=isinstance(run.processes, Threads))
     replicas = [
         make_replica(run.settings, update, context.state, i, first[i], every[i % len(every)])
         for i in group.workers
     ]
+    if follows_loss:
+        context.log.on_loss = build.loss_listener(run.program, replicas)
     deadline = max(DEADLINE, settings.watchdog_seconds)
     endpoints = thread_endpoint.connect(settings.nodes, every, deadline)
     for replica in replicas[: len(every)]:

@@ -2,6 +2,8 @@
 
 import collections
 import contextlib
+import dataclasses
+import functools
 import json
 from typing import IO, Any
 
@@ -19,6 +21,7 @@ from jaxdec.peers import options
 from jaxdec.peers.member import Member
 from jaxdec.peers.peer import Peer
 from jaxdec.peers.records import HistoryEntry
+from jaxdec.run import logged_loss
 from jaxdec.run.tasks.objective import WEIGHT
 from jaxdec.storage import as_checkpoint_error
 
@@ -39,6 +42,9 @@ class Outputs:
         assert isinstance(evaluation, PeerEvaluation)
         self._evaluation = evaluation
         self._reporter = Reporter(context, self._evaluation)
+        if logged_loss.is_followed(context.run.program):
+            follow = logged_loss.follower(context.run.program)
+            context.log.on_loss = functools.partial(self._follow_loss, follow)
         self._step = self._reporter.step
         self._taken = 0
         self._logged = max((x["step"] for x in context.log.history if "peers" in x), default=0)
@@ -52,6 +58,10 @@ class Outputs:
             with as_checkpoint_error(f"writing {JOURNAL}"):
                 self._journal = stack.enter_context(open(context.folder / JOURNAL, "ab", 0))  # noqa: SIM115
         self.journal("connected", peer=peer.id, node=peer.node)
+
+    def _follow_loss(self, follow: logged_loss.Follow, loss: float) -> None:
+        state = self._replica.current
+        self._replica.current = dataclasses.replace(state, opt_state=follow(state.opt_state, loss))
 
     def should_leave(self) -> bool:
         return self._context.terminated.is_set()

@@ -209,6 +209,7 @@ class RunLog:
       quiet: Whether this process currently writes nothing.
       amend: Takes a step and its metrics, and returns those to record.
       learning_rate: Returns the rate of a step, or None. It is recorded with the training loss.
+      on_loss: Gets each training loss that is recorded.
     """
 
     def __init__(
@@ -227,6 +228,7 @@ class RunLog:
         self.quiet = quiet
         self.amend: Callable[[int, Mapping[str, Any]], Mapping[str, Any]] = lambda step, x: x
         self.learning_rate: Callable[[int], float | None] = lambda step: None
+        self.on_loss: Callable[[float], None] = lambda loss: None
         self.history: list[dict[str, Any]] = []
         self._outputs = contextlib.ExitStack()
         self._open(start)
@@ -366,8 +368,10 @@ class RunLog:
             record[name] = found.tolist()
         record = with_nan(record)
         self._write(record)
-        if "train/loss" in record and "loss" not in self._latest:
-            job_file.tell(step=step)
+        if "train/loss" in record:
+            self.on_loss(record["train/loss"])
+            if "loss" not in self._latest:
+                job_file.tell(step=step)
         labels = SHOWN | dict(_scores(record)[:SHOWN_SCORES])
         self._latest |= {label: record[name] for name, label in labels.items() if name in record}
         # A narrow terminal drops the last fields, so the loss and the test metrics come first.
