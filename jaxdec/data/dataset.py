@@ -47,6 +47,11 @@ class Dataset:
     classes: int  # the number of classes, or the vocabulary size for text
     # Whether the images are square crops. The splits then have `pixels`, as `StoredImages` has.
     is_cropped: bool = dataclasses.field(default=False, kw_only=True)
+    # What a user of the trained model must know, as plain data. An export includes both.
+    class_names: Sequence[str] | None = dataclasses.field(default=None, kw_only=True, repr=False)
+    preprocessing: Mapping[str, Any] | None = dataclasses.field(
+        default=None, kw_only=True, compare=False
+    )
 
     # A run asks a built-in dataset and a user's data the same questions. See `sources.UserData`.
     is_stream: ClassVar[bool] = False

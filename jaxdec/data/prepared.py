@@ -25,6 +25,10 @@ class OtherSourceError(DataError):
     """A dataset has already been prepared from other data than the given source."""
 
 
+class PreparedMeanwhileError(DataError):
+    """Another process has finished preparing a dataset first."""
+
+
 class Split(NamedTuple):
     """A summary of one dataset split on disk, as the command `jaxdec data` prints it."""
 
@@ -74,12 +78,23 @@ def damaged_error(
         remedy = _REMEDIES.get(code, "check the file system, and try again")
         return DataError(f"data.name={name!r} in {folder} cannot be read ({text}); {remedy}")
     again = command(name, data_dir)
-    if (folder / SOURCE).exists():
-        again += f" --source={shlex.quote(os.fsdecode((folder / SOURCE).read_bytes()))}"
+    if source := source_of(folder):
+        again += f" --source={shlex.quote(str(source))}"
     return DataError(
         f"data.name={name!r} in {folder} is damaged ({text}); prepare it "
         f"again: rm -r {shlex.quote(str(folder))} && {again}"
     )
+
+
+def note_source(folder: pathlib.Path, source: pathlib.Path) -> None:
+    """Records where the dataset in `folder` came from."""
+    (folder / SOURCE).write_bytes(os.fsencode(source.expanduser().absolute()))
+
+
+def source_of(folder: pathlib.Path) -> pathlib.Path | None:
+    """Returns where the dataset in `folder` came from, if that is recorded."""
+    path = folder / SOURCE
+    return pathlib.Path(os.fsdecode(path.read_bytes())) if path.exists() else None
 
 
 @contextlib.contextmanager
@@ -97,4 +112,11 @@ def atomic_folder(
         partial = pathlib.Path(parent, folder.name)
         partial.mkdir()
         yield partial
-        partial.rename(folder)
+        try:
+            partial.rename(folder)
+        except OSError as error:
+            if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
+                raise
+            raise PreparedMeanwhileError(
+                f"{folder} exists already; remove it, or use another --data_dir"
+            ) from error

@@ -100,8 +100,19 @@ def load(workdir: storage.PathLike, model: Any = None, *, trust_code: bool = Fal
     mean = params, statistics
     tokens = model_files.token_folder(config)
     labels = node_labels.read(folder) or (run.data.labels if run else ())
+    about = model_files.describe(config, run.data.dataset) if run else None
     result = Result(
-        pure, read_node, mean, records, summary, shards, read_state, tokens, labels, saved.nodes
+        pure,
+        read_node,
+        mean,
+        records,
+        summary,
+        shards,
+        read_state,
+        tokens,
+        labels,
+        saved.nodes,
+        about,
     )
     return with_best(result, best.read(folder, math.inf if step is None else step))
 

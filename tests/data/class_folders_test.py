@@ -1,27 +1,32 @@
 """A user's own images, in folders that are named after their classes."""
 
+import contextlib
+import io
 import json
 import os
+import re
 import shutil
+import struct
 import unicodedata
+import zlib
 from unittest import mock
 
 import numpy as np
-import orbax.checkpoint as ocp
 import pytest
+import safetensors
 from flax import nnx
-from PIL import ExifTags, Image
+from PIL import ExifTags, Image, ImageOps
 
 import jaxdec
 from jaxdec import data
 from jaxdec.config import factories, serialization
 from jaxdec.data import synthetic
-from jaxdec.data.vision import folder_datasets, records
+from jaxdec.data.vision import appearance, folder_datasets, images, records, source_contents
 from jaxdec.errors import ConfigError
-from jaxdec.models import ResNet20
 from jaxdec.tools import data as command
+from tests import ROOT
 from tests.support import runs
-from tests.support.photos import write
+from tests.support.photos import CLASSES, write
 
 
 def prepare(source, name="photos", **options):
@@ -40,7 +45,7 @@ def assert_labelled(split):
 
 
 @pytest.mark.parametrize("name", ["photos", "My fötos-2 [a]", "cats_vs_dogs"])
-@pytest.mark.parametrize("splits", [("train", "val"), ("Training_Set", "Test_Set")])
+@pytest.mark.parametrize("splits", [("trainset", "valset"), ("Training_Set", "Test_Set")])
 def test_images_of_any_size_mode_and_format_get_their_classes(name, splits, tmp_path):
     for split, count in zip(splits, (5, 2), strict=True):
         write(tmp_path / "source" / split, count)
@@ -112,7 +117,11 @@ def test_a_photograph_is_turned_as_its_camera_noted(options, tmp_path):
         (lambda x: write(x / "images"), "has 1 class folders .* put the images in FOLDER/CLASS/"),
         (lambda x: write(x, classes=("train", "test")), "has 0 class folders"),
         (lambda x: write(x, count=1), "one image per class"),
-        (lambda x: write(x / "val"), "has the splits val, but needs one of each"),
+        (lambda x: write(x / "val"), "has the folders val, which could be classes or splits"),
+        (lambda x: [write(x / y) for y in CLASSES], "train, bus, car, which could be .*; if they"),
+        (lambda x: [write(x / y) for y in ("bullet train", "test tube")], "classes or splits"),
+        (lambda x: [write(x / y) for y in ("train", "val", "more")], "classes or splits"),
+        (lambda x: (write(x / "train"), write(x, classes=["val"])), "val have no classes"),
         (lambda x: (write(x / "train"), write(x / "val", classes=["Bus"])), r"\('Bus'\); give"),
     ],
 )
@@ -123,12 +132,140 @@ def test_a_bad_folder_names_its_cause_and_leaves_no_dataset(spoil, message, tmp_
     assert records.newest("photos", tmp_path / "source data") is None
 
 
+def shown(image, format="PNG", **options):
+    image.save(file := io.BytesIO(), format, **options)
+    return np.asarray(images.decode(appearance.as_shown(file.getvalue())))
+
+
+def test_black_and_white_drawings_show_on_a_transparent_background():
+    pixels = np.uint8([[[0, 255], [255, 255], [0, 0], [255, 0], [0, 128]]])
+    for mode in "LA", "RGBA":
+        assert shown(Image.fromarray(pixels).convert(mode))[0, :, 1].tolist() == [
+            0,
+            255,
+            128,
+            128,
+            64,
+        ]
+    grey = Image.fromarray(np.uint8([[0, 255, 7]]))
+    for image, key in (grey, 7), (grey.convert("P"), 7), (grey.convert("RGB"), (7, 7, 7)):
+        assert shown(image, transparency=key)[0, :, 0].tolist() == [0, 255, 128]
+    wide = Image.fromarray(np.uint16([[0, 65535, 7]]))
+    assert shown(wide, transparency=7)[0, :, 0].tolist() == [0, 255, 128]
+
+
+@pytest.mark.filterwarnings("ignore:.*(EXIF|Metadata|Truncated)")
+@pytest.mark.parametrize("format", ["JPEG", "PNG", "WEBP"])
+def test_odd_exif_tags_do_no_harm(format):
+    tags = struct.pack("<HHI4s", 274, 3, 1, b"\6") + struct.pack("<HHI4s", 282, 2, 3, b"72")
+    mistyped = b"Exif\0\0II*\0\x08\0\0\0\2\0" + tags + bytes(4)
+    image = Image.new("RGB", (6, 4))
+    assert shown(image, format, exif=mistyped).shape == (6, 4, 3)
+    for damaged in mistyped[:20], b"Exif\0\0nonsense":
+        assert shown(image, format, exif=damaged).shape == (4, 6, 3)
+
+
+@pytest.mark.parametrize("format", ["PNG", "TIFF"])
+def test_each_orientation_is_pillows(format):
+    image = Image.fromarray(np.uint8(40 * np.arange(6).reshape(2, 3)).repeat(8, 0).repeat(8, 1))
+    for (exif := Image.Exif())[ExifTags.Base.Orientation] in range(10):
+        image.save(file := io.BytesIO(), format, exif=exif)
+        expected = ImageOps.exif_transpose(Image.open(file)).convert("RGB")
+        np.testing.assert_allclose(shown(image, format, exif=exif), expected, atol=2)
+
+
+def wide_png(pixels):
+    """Encodes uint16 [height, width, 3], which Pillow cannot."""
+    header = struct.pack(">2I5B", pixels.shape[1], pixels.shape[0], 16, 2, 0, 0, 0)
+    lines = zlib.compress(b"".join(b"\0" + row.astype(">u2").tobytes() for row in pixels))
+    chunks = b"IHDR" + header, b"IDAT" + lines, b"IEND"
+    framed = (struct.pack(">I", len(x) - 4) + x + struct.pack(">I", zlib.crc32(x)) for x in chunks)
+    return b"\x89PNG\r\n\x1a\n" + b"".join(framed)
+
+
+def test_12_bits_in_16_keep_their_levels_and_relative_brightness(tmp_path):
+    ramp = 16 * np.arange(256, dtype=np.uint16).reshape(16, 16)
+    for name in "bright", "dim":
+        (tmp_path / "source" / name).mkdir(parents=True)
+    for i in range(2):
+        Image.fromarray(ramp).save(tmp_path / f"source/bright/{i}.png")
+        (tmp_path / f"source/dim/{i}.png").write_bytes(wide_png(np.dstack([ramp // 2] * 3)))
+    found = data.load("photos", prepare(tmp_path / "source")).train
+    for image, label in zip(found.images, found.groups, strict=True):
+        np.testing.assert_array_equal(image, np.dstack([ramp // (16, 32)[label]] * 3))
+
+
+@pytest.mark.parametrize("size", [(2000, 2), (2, 2000)])
+def test_a_thin_image_can_be_shrunk(size, tmp_path):
+    found = data.load("photos", prepare(write(tmp_path / "a", size=size), max_side=64), crop=4)
+    assert_labelled(found.train)
+
+
+def test_test_images_beside_validation_images_are_kept_but_not_scored(tmp_path):
+    for split, count in ("train", 3), ("val", 1):
+        write(tmp_path / "source" / split, count)
+    write(tmp_path / "source" / "test", classes=("car", "unknown"))
+    (tmp_path / "source" / "annotations").mkdir()
+    data_dir = prepare(tmp_path / "source")
+    assert [label for label, _ in names(data_dir, "test")] == [-1, -1, 1, 1]
+    assert len(data.load("photos", data_dir, crop=4).test) == 3
+
+
+@pytest.mark.parametrize("has_checksums", [True, False])
+def test_other_content_of_the_same_size_is_noticed(has_checksums, tmp_path):
+    source = write(tmp_path / "source")
+    Image.new("RGB", (9, 9), "black").save(path := source / "bus" / "a.bmp")
+    config = {"data": {"name": "photos", "data_dir": prepare(source)}}
+    before, status = serialization.digests(config), path.stat()
+    note = records.newest("photos", config["data"]["data_dir"]) / source_contents.FILE
+    for colour, outcome in (
+        ("black", contextlib.nullcontext()),
+        ("white", pytest.raises(data.DataError, match="from other images")),
+    ):
+        if not has_checksums:
+            note.unlink()
+        Image.new("RGB", (9, 9), colour).save(path)
+        os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+        with outcome:
+            prepare(source)
+    shutil.rmtree(config["data"]["data_dir"])
+    prepare(source)
+    assert serialization.digests(config) != before
+
+
+def test_only_the_recorded_source_may_be_unreadable(tmp_path, capsys):
+    data_dir = prepare(source := write(tmp_path / "source"))
+    shutil.rmtree(source)
+    command.prepare("photos", data_dir, data_dir / ".." / "source")
+    assert "prepared earlier is kept" in capsys.readouterr().err
+    for other in tmp_path / "suorce", data_dir:
+        with pytest.raises(data.DataError, match=f"was prepared from --source={source}$"):
+            command.prepare("photos", data_dir, other)
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_the_slower_of_two_preparations_compares_the_result(count, tmp_path, monkeypatch):
+    source, rival = write(tmp_path / "source"), write(tmp_path / "rival", count)
+    write_records = folder_datasets.write
+
+    def overtaken(*args):
+        monkeypatch.undo()
+        command.prepare("photos", tmp_path / "source data", rival)
+        write_records(*args)
+
+    monkeypatch.setattr(folder_datasets, "write", overtaken)
+    refusal = pytest.raises(data.DataError, match="from other images")
+    with contextlib.nullcontext() if count == 2 else refusal:
+        prepare(source)
+    assert len(names(tmp_path / "source data", "train")) == 3 * (count - 1)
+
+
 def test_a_full_disk_leaves_no_dataset(tmp_path):
-    import tensorflow_datasets as tfds
+    from array_record.python import array_record_module
 
     full = RuntimeError("write() failed: No space left on device")
     with (
-        mock.patch.object(tfds.core.SequentialWriter, "close_all", side_effect=full),
+        mock.patch.object(array_record_module, "ArrayRecordWriter", side_effect=full),
         pytest.raises(data.DataError, match="more free space"),
     ):
         prepare(write(tmp_path / "source"))
@@ -170,12 +307,18 @@ def test_cifar10s_recipe_trains_resumes_and_exports_what_flax_scores_alike(tmp_p
     assert "step 2" in runs.call(*words).stdout
     assert runs.call("export", str(tmp_path / "run"), str(tmp_path / "model")).returncode == 0
 
-    graph, shapes = nnx.split(
-        nnx.eval_shape(lambda: ResNet20((8, 8, 3), 3, width=2, rngs=nnx.Rngs(0)))
-    )
-    model = nnx.merge(graph, ocp.StandardCheckpointer().restore(tmp_path / "model", shapes))
-    model.eval()
-    batch = data.load("photos", data_dir, crop=8).test[:]
+    manual = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "docs/configs.md").read_text())[-1]
+    exec(manual, loaders := {})
+    model = loaders["load_built_in"](tmp_path / "model")
+    about = json.loads((tmp_path / "model" / "jaxdec.json").read_text())
+    assert (about["model"], about["class_names"]) == ("resnet20", list(CLASSES))
+    jaxdec.load(tmp_path / "run").export(tmp_path / "model.safetensors")
+    with safetensors.safe_open(tmp_path / "model.safetensors", "numpy") as file:
+        assert json.loads(file.metadata()["jaxdec.json"]) == about
+    batch, steps = data.load("photos", data_dir, crop=8).test[:], about["preprocessing"]
+    greys = np.ones((6, *about["input_shape"])) * 100 * batch["labels"][:, None, None, None]
+    inputs = (greys / steps["white"] - steps["mean"]) / steps["deviation"]
+    np.testing.assert_allclose(inputs, batch["inputs"], atol=0.05)
     logs = np.asarray(nnx.jit(lambda model, x: nnx.log_softmax(model(x)))(model, batch["inputs"]))
     summary = runs.summary(tmp_path / "run")
     assert summary["eval/loss"] == uninterrupted["eval/loss"]

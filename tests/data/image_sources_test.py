@@ -217,7 +217,8 @@ def test_an_undecodable_image_is_named(folders, tmp_path):
     path.write_bytes(content)
     with pytest.raises(data.DataError, match=f"{path.name} cannot be read"):
         imagenet.prepare(tmp_path, folders)
-    with mock.patch.object(images, "check"):  # As an earlier version or TFDS prepares it.
+    # As an earlier version or TFDS prepares it.
+    with mock.patch.object(images, "check", return_value=Image.new("L", (1, 1))):
         imagenet.prepare(tmp_path, folders)
     for rng in None, np.random.default_rng(0):
         with pytest.raises(data.DataError, match=f"the image {path.name} cannot be decoded"):

@@ -29,6 +29,7 @@ class Contents:
     decoder: Whole | Crop
     has_one_shape: bool
     classes: int
+    class_names: list[str]
     train: records.Records
     test: records.Records
 
@@ -57,7 +58,9 @@ def contents(name: str, data_dir: pathlib.Path, crop: int | None = None) -> Cont
     else:
         decoder = Whole(shape) if crop is None else Crop(crop, centre=1.0)
     opened = functools.partial(records.Records, name, name, data_dir)
-    tests = (opened(split) for split in _TEST_SPLITS if split in info.splits)
+    own = folder_datasets.about(name, data_dir)
+    scored = ("validation",) if own else _TEST_SPLITS
+    tests = (opened(split) for split in scored if split in info.splits)
     # TFDS gives the label −1 to the examples of a split whose labels are not public.
     test = next((each for each in tests if each.take([0])[0][label] >= 0), None)
     if test is None or "train" not in info.splits:
@@ -65,8 +68,13 @@ def contents(name: str, data_dir: pathlib.Path, crop: int | None = None) -> Cont
             f"data.name={name!r} needs the split train, and test or validation with labels, but "
             f"has {', '.join(info.splits)}; {_OWN_DATA}"
         )
-    classes = info.features[label].num_classes
-    return Contents((image, label), decoder, None not in shape, classes, opened("train"), test)
+    classes, names = (
+        info.features[label].num_classes,
+        own.get("classes") or info.features[label].names,
+    )
+    return Contents(
+        (image, label), decoder, None not in shape, classes, names, opened("train"), test
+    )
 
 
 def _key(name: str, info: Any, kind: type) -> str:
@@ -101,7 +109,17 @@ def load(
     train.report = f"{found.classes:,} classes, with data.augment={augment}"
     if isinstance(decoder, Crop):
         train.report += f" and data.crop={decoder.size}; {decoder.report}".removesuffix("; ")
-    return Dataset(train, test, decoder.shape, found.classes, is_cropped=isinstance(decoder, Crop))
+    own = folder_datasets.about(name, data_dir)
+    treatment = {key: own[key] for key in ("background", "bits") if key in own}
+    return Dataset(
+        train,
+        test,
+        decoder.shape,
+        found.classes,
+        is_cropped=isinstance(decoder, Crop),
+        class_names=found.class_names,
+        preprocessing=decoder.preprocessing | treatment,
+    )
 
 
 def _examples(source: records.Records, found: Contents, augment: bool) -> Any:

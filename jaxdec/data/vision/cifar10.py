@@ -7,8 +7,9 @@ Source: Krizhevsky, "Learning multiple layers of features from tiny images", 200
 
 import functools
 import hashlib
-import io
 import pathlib
+import struct
+import zlib
 from typing import Any
 
 import numpy as np
@@ -16,10 +17,11 @@ import numpy as np
 from jaxdec.data import prepared
 from jaxdec.data.dataset import Dataset
 from jaxdec.data.vision import cifar10_archive, record_writer, records
-from jaxdec.data.vision.images import Augment, ImageExamples, crop_and_flip, decode
+from jaxdec.data.vision.images import Augment, ImageExamples, crop_and_flip, decode, preprocessing
 from jaxdec.errors import DataError
 
 NEEDS = f"--source={cifar10_archive.NAMES}; or a network and TensorFlow: pip install 'jaxdec[tf]'"
+CLASSES = "airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck"
 MEAN, DEVIATION = (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616)  # of the training images
 
 
@@ -43,13 +45,11 @@ def _write(
     folder: pathlib.Path, source: pathlib.Path, rows: dict[str, np.ndarray], digest: str
 ) -> None:
     import tensorflow_datasets as tfds
-    from PIL import Image
 
     def read(split: str, index: int) -> dict[str, Any]:
         row = rows[split][index]
-        png = io.BytesIO()
-        Image.fromarray(row[1:].reshape(3, 32, 32).transpose(1, 2, 0)).save(png, "PNG")
-        return {"id": f"{split}_{index:05}", "image": png.getvalue(), "label": int(row[0])}
+        image = _png(row[1:].reshape(3, 32, 32))
+        return {"id": f"{split}_{index:05}".encode(), "image": image, "label": int(row[0])}
 
     features = {
         "id": tfds.features.Text(),
@@ -60,7 +60,23 @@ def _write(
         split: sorted(range(len(rows[split])), key=functools.partial(record_writer.position, split))
         for split in rows
     }
-    record_writer.write(folder, features, orders, read, source, digest)
+    record_writer.write(folder, features, orders, read, source, digest, are_small=True)
+
+
+def _png(planes: np.ndarray) -> bytes:
+    """Encodes uint8 [3, height, width] without compression. Pillow takes ten times as long."""
+
+    def chunk(kind: bytes, content: bytes) -> bytes:
+        checksum = zlib.crc32(kind + content)
+        return struct.pack(">I", len(content)) + kind + content + struct.pack(">I", checksum)
+
+    _, height, width = planes.shape
+    lines = np.zeros((height, 1 + 3 * width), np.uint8)  # Each begins with its filter: none.
+    for colour, plane in enumerate(planes):
+        lines[:, 1 + colour :: 3] = plane
+    header = chunk(b"IHDR", struct.pack(">2I5B", width, height, 8, 2, 0, 0, 0))  # 8-bit RGB
+    pixels = chunk(b"IDAT", zlib.compress(lines.data, level=0))
+    return b"\x89PNG\r\n\x1a\n" + header + pixels + chunk(b"IEND", b"")
 
 
 def splits(data_dir: pathlib.Path) -> list[prepared.Split] | None:
@@ -80,6 +96,8 @@ def load(data_dir: pathlib.Path, augment: bool = True) -> Dataset:
         test=_examples(data_dir, "test", None),
         input_shape=(32, 32, 3),
         classes=10,
+        class_names=CLASSES,
+        preprocessing=preprocessing(MEAN, DEVIATION),
     )
 
 

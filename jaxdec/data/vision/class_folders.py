@@ -12,13 +12,27 @@ from typing import NamedTuple
 
 from jaxdec.data import split_names
 from jaxdec.data.progress import TaskProgress
-from jaxdec.data.vision import images, record_writer
+from jaxdec.data.vision import appearance, images, record_writer
 from jaxdec.errors import DataError, first_few, print_warning
 
 IMAGE = re.compile(r"(?is)[^.].*\.(avif|bmp|gif|jfif|jpe?g|png|p[bgp]m|tiff?|webp)")
 _HIDDEN = ".", "__MACOSX"  # The names of hidden folders begin with these.
+_ENTRY = re.compile(r"(.*)\t(\w+) (\d+)\n")  # In the list of intact images.
 _HELD_OUT = 0.1  # The share of each class, if the source has no held-out split.
+UNLABELLED = ""  # The class of a test image that is in no class folder.
 _LAYOUT = "put the images in FOLDER/CLASS/, or in FOLDER/train/CLASS/ and FOLDER/val/CLASS/"
+
+
+class Facts(NamedTuple):
+    """What `check` finds out about an image."""
+
+    checksum: str
+    bits: int  # See `appearance.used_bits`.
+
+
+def checksum(encoded: bytes) -> str:
+    """Returns a hash of an image's file."""
+    return hashlib.sha256(encoded).hexdigest()[:32]
 
 
 class ImageFile(NamedTuple):
@@ -36,13 +50,21 @@ class ImageFile(NamedTuple):
             file.seek(self.offset)
             return file.read(self.size)
 
-    def fault(self) -> str | None:
-        """Returns why the image cannot be decoded, or None if it can."""
+    def examine(self) -> "Facts | str":
+        """Decodes the image, and returns what it holds, or else why that has failed."""
         try:
-            images.check(self.read())
+            encoded = self.read()
+            return Facts(checksum(encoded), appearance.used_bits(encoded, images.check(encoded)))
         except images.decoding_errors() as error:
             return images.reason(error)
-        return None
+
+    @property
+    def stamp(self) -> str:
+        """A line that changes whenever the file is written or replaced."""
+        with contextlib.suppress(OSError):  # Reading the file reports that.
+            status = os.stat(self.path)
+            return f"{self.place!a} {self.size} {status.st_mtime_ns} {status.st_ctime_ns}"
+        return ascii(self.place)
 
     @property
     def place(self) -> str:
@@ -50,8 +72,15 @@ class ImageFile(NamedTuple):
         return f"{self.name} in {self.path}" if self.offset else self.path
 
 
+Splits = Mapping[str, Sequence[ImageFile]]
+
+
 def find(source: pathlib.Path) -> dict[str, list[ImageFile]]:
-    """Returns the images of the splits "train" and "validation", each in a fixed random order."""
+    """Returns the images of each split, in a fixed random order.
+
+    Runs use "train" and "validation". A folder of test images that does not serve as the latter,
+    because there are validation images or it has no classes, becomes the split "test".
+    """
     root = source.expanduser()
     folders = _split_folders(root)
     train = _in_classes(folders.get("train", root))
@@ -60,12 +89,18 @@ def find(source: pathlib.Path) -> dict[str, list[ImageFile]]:
             f"--source={source} has {len(names)} class folders with training images, but needs at "
             f"least 2; {_LAYOUT}"
         )
-    held_out: list[ImageFile] = []
-    for split in ("validation", "test"):
-        if split in folders and held_out:
-            print_warning(f"{folders[split]} is left out, because runs score the validation images")
-        elif split in folders:
-            held_out = _in_classes(folders[split])
+    held_out = _in_classes(folders.get("validation"))
+    if not held_out and "validation" in folders and _has_images(folders["validation"]):
+        raise DataError(
+            f"--source={source}: the images in {folders['validation']} have no classes; move each "
+            "into a folder that is named after its class"
+        )
+    test = _in_classes(folders.get("test"), is_test=True)
+    if not held_out:
+        held_out = [file for file in test if file.class_name != UNLABELLED]
+        test = [file for file in test if file.class_name == UNLABELLED]
+    if test:
+        print(f"{len(test):,} images in {folders['test']} are the split test, which no run scores")
     if not held_out:
         train, held_out = _hold_out(train)
         if not held_out:
@@ -74,10 +109,8 @@ def find(source: pathlib.Path) -> dict[str, list[ImageFile]]:
             f"{source} has no held-out images in class folders, so a fixed random "
             f"{_HELD_OUT:.0%} of each class is held out"
         )
-    return {
-        "train": in_tfds_order("train", train),
-        "validation": in_tfds_order("validation", held_out),
-    }
+    found = {"train": train, "validation": held_out, "test": test}
+    return {split: in_tfds_order(split, files) for split, files in found.items() if files}
 
 
 def _split_folders(root: pathlib.Path) -> dict[str, pathlib.Path]:
@@ -85,17 +118,22 @@ def _split_folders(root: pathlib.Path) -> dict[str, pathlib.Path]:
 
     A class may be called "train" too. It then has no subfolders, and other classes beside it.
     """
-    folders = _subfolders(root)
-    splits = {x: split for x in folders if (split := split_names.parse_name(x.name).split)}
-    are_plain = all(x in splits and split_names.parse_name(x.name).is_plain for x in folders)
-    if not (are_plain or any(map(_subfolders, splits))):
+    names = {x: split_names.parse_name(x.name.removesuffix("set")) for x in _subfolders(root)}
+    splits = {x: name.split for x, name in names.items() if name.split}
+    others = [x for x in names if x not in splits and _has_images(x)]
+    are_plain = not others and all(names[x].is_plain for x in splits)
+    if not (are_plain or any(map(_has_images, itertools.chain(*map(_subfolders, splits))))):
         return {}
     found = {split: folder for folder, split in splits.items()}
-    if splits and ("train" not in found or len(found) < len(splits)):
-        names = first_few([folder.name for folder in splits], 4)
-        raise DataError(f"--source={root} has the splits {names}, but needs one of each; {_LAYOUT}")
-    if others := [folder.name for folder in folders if folder not in splits]:
-        print_warning(f"folders beside {found['train']} are left out: {first_few(others, 3)}")
+    subjects = {names[x].subject for x in splits} - {()}  # As in bullet_train and test_tube.
+    is_complete = "train" in found and len(found) == len(splits)
+    if splits and (others or len(subjects) > 1 or not is_complete):
+        listed = first_few([folder.name for folder in (*splits, *others)], 6)
+        raise DataError(
+            f"--source={root} has the folders {listed}, which could be classes or splits; if they "
+            f"are classes, move them all into a new folder {root / 'train'}; if they are splits, "
+            "call them train, val and test, and move any others away"
+        )
     return found
 
 
@@ -103,9 +141,12 @@ def _subfolders(folder: pathlib.Path) -> list[pathlib.Path]:
     return sorted(x for x in folder.iterdir() if x.is_dir() and not x.name.startswith(_HIDDEN))
 
 
-def _in_classes(folder: pathlib.Path) -> list[ImageFile]:
+def _in_classes(folder: pathlib.Path | None, *, is_test: bool = False) -> list[ImageFile]:
+    if folder is None:
+        return []
+    known = dict.fromkeys(_loose_images(folder), UNLABELLED) if is_test else {}
     with TaskProgress(f"listing {folder}").showing() as show:
-        return list(list_images(folder, show, known={}))
+        return list(list_images(folder, show, known))
 
 
 def _hold_out(files: Iterable[ImageFile]) -> tuple[list[ImageFile], list[ImageFile]]:
@@ -125,26 +166,28 @@ def in_tfds_order(split: str, files: Iterable[ImageFile]) -> list[ImageFile]:
     return sorted(files, key=lambda file: (record_writer.position(split, file.name), file))
 
 
-def check(found: Mapping[str, Sequence[ImageFile]], notes: pathlib.Path) -> None:
-    """Raises a `DataError` unless all images can be decoded.
+def check(found: Splits, notes: pathlib.Path) -> dict[ImageFile, Facts]:
+    """Returns the facts about each image, or raises a `DataError` unless all can be decoded.
 
     The folder `notes` gets a list of the unreadable images, and one of the others, which the next
     call skips.
     """
     notes.mkdir(parents=True, exist_ok=True)
     files = sorted(itertools.chain(*found.values()), key=lambda x: (x.path, x.offset))
-    unreadable = {}
+    unreadable, stamps = {}, {file: file.stamp for file in files}
     with open(notes / "intact.txt", "a+") as log:
         log.seek(0)
-        intact = set(log)
-        files = [file for file in files if _entry(file) not in intact]
-        faults = record_writer.on_all_cores(ImageFile.fault, files, "checking images")
-        with contextlib.closing(faults):
-            for file, fault in zip(files, faults, strict=True):
-                if fault is None:
-                    log.write(_entry(file))
+        entries = filter(None, map(_ENTRY.fullmatch, log))  # A kill may have cut a line short.
+        intact = {entry[1]: Facts(entry[2], int(entry[3])) for entry in entries}
+        files = [file for file in files if stamps[file] not in intact]
+        results = record_writer.on_all_cores(ImageFile.examine, files, "checking images")
+        with contextlib.closing(results):
+            for file, result in zip(files, results, strict=True):
+                if isinstance(result, Facts):
+                    intact[stamps[file]] = result
+                    log.write(f"{stamps[file]}\t{result.checksum} {result.bits}\n")
                 else:
-                    unreadable[file.place] = fault
+                    unreadable[file.place] = result
     if unreadable:
         (notes / "unreadable.txt").write_bytes(os.fsencode("\n".join(unreadable) + "\n"))
         raise DataError(
@@ -152,13 +195,10 @@ def check(found: Mapping[str, Sequence[ImageFile]], notes: pathlib.Path) -> None
             f"{next(iter(unreadable.values()))}); replace or delete the files in "
             f"{notes / 'unreadable.txt'}, and repeat this command, which checks only those"
         )
+    return {file: intact[stamp] for file, stamp in stamps.items()}
 
 
-def _entry(file: ImageFile) -> str:
-    return f"{file.place!a} {file.size}\n"
-
-
-def classes(source: pathlib.Path, found: Mapping[str, Sequence[ImageFile]]) -> list[str]:
+def classes(source: pathlib.Path, found: Splits) -> list[str]:
     """Returns the classes sorted by name, which is how TFDS and torchvision number them."""
     names = sorted({file.class_name for file in found["train"]})
     if unknown := sorted({file.class_name for file in found["validation"]}.difference(names)):
@@ -170,23 +210,13 @@ def classes(source: pathlib.Path, found: Mapping[str, Sequence[ImageFile]]) -> l
     return names
 
 
-def digest(found: Mapping[str, Sequence[ImageFile]]) -> str:
-    """Returns a hash of the images' names, classes and sizes, wherever they are stored."""
-    hashed = hashlib.sha256()
-    for split, files in found.items():
-        for file in files:
-            line = f"{split}/{file.class_name}/{file.name} {file.size}\n"
-            hashed.update(line.encode(errors="surrogateescape"))
-    return hashed.hexdigest()
-
-
 def list_images(
     folder: pathlib.Path, show: Callable[[float], None], known: Mapping[str, str]
 ) -> Iterator[ImageFile]:
     """Lists class folders, and the images beside them whose class is `known` by their name."""
     if not folder.is_dir():
         return
-    loose = {path.name for path in folder.iterdir() if IMAGE.fullmatch(path.name)}
+    loose = _loose_images(folder)
     folders, others = _subfolders(folder), []
     for done, each in enumerate(folders):
         show(done / len(folders))
@@ -203,6 +233,14 @@ def list_images(
     yield from (_file(folder, name, known[name]) for name in loose if name in known)
     if unknown := sorted(loose - known.keys()):
         print_warning(f"images without a class in {folder} are left out: {first_few(unknown, 3)}")
+
+
+def _loose_images(folder: pathlib.Path) -> set[str]:
+    return {path.name for path in folder.iterdir() if IMAGE.fullmatch(path.name)}
+
+
+def _has_images(folder: pathlib.Path) -> bool:
+    return any(map(IMAGE.fullmatch, _names_below(folder)))
 
 
 def _names_below(folder: pathlib.Path) -> Iterator[str]:

@@ -11,9 +11,11 @@ import pathlib
 import numpy as np
 
 from jaxdec.data.dataset import ArrayExamples, Dataset
+from jaxdec.data.vision.images import preprocessing
 
 FILE = pathlib.Path(__file__).with_suffix(".npz")
 TRAIN = 1437
+WHITE = 16  # The largest value of a pixel.
 
 
 def load(data_dir: pathlib.Path) -> Dataset:
@@ -25,10 +27,12 @@ def load(data_dir: pathlib.Path) -> Dataset:
     """
     del data_dir  # the file is bundled
     with np.load(FILE) as file:
-        inputs, labels = (file["images"] / 16).astype(np.float32), file["labels"]
+        inputs, labels = (file["images"] / WHITE).astype(np.float32), file["labels"]
     return Dataset(
         train=ArrayExamples(inputs[:TRAIN], labels[:TRAIN]),
         test=ArrayExamples(inputs[TRAIN:], labels[TRAIN:]),
         input_shape=(8, 8),
         classes=10,
+        class_names=tuple("0123456789"),
+        preprocessing=preprocessing([0.0], [1.0], WHITE),
     )

@@ -10,11 +10,15 @@ import numpy as np
 from jaxdec.data import prepared
 from jaxdec.data.dataset import Dataset
 from jaxdec.data.vision import fashion_mnist_files, records
-from jaxdec.data.vision.images import ImageExamples
+from jaxdec.data.vision.images import ImageExamples, preprocessing
 
 NEEDS = fashion_mnist_files.NEEDS
 TFDS_NAME = "jaxdec_fashion_mnist"
 DEBIAN = pathlib.Path("/usr/share/datasets/fashion-mnist")
+CLASSES = (
+    *("T-shirt/top", "Trouser", "Pullover", "Dress", "Coat"),
+    *("Sandal", "Shirt", "Sneaker", "Bag", "Ankle boot"),
+)
 MEAN, DEVIATION = (0.2860,), (0.3530,)  # of the training images in [0, 1]
 
 
@@ -57,6 +61,8 @@ def load(data_dir: pathlib.Path) -> Dataset:
         test=_examples(data_dir, "test"),
         input_shape=(28, 28, 1),
         classes=10,
+        class_names=CLASSES,
+        preprocessing=preprocessing(MEAN, DEVIATION),
     )
 
 

@@ -1,21 +1,27 @@
 """Prepares a dataset from image files, for ImageNet and for a user's own class folders."""
 
+import functools
 import json
 import pathlib
 import shutil
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from jaxdec.data import prepared
-from jaxdec.data.vision import class_folders, images, record_writer, records
-from jaxdec.data.vision.class_folders import ImageFile
+from jaxdec.data.vision import (
+    appearance,
+    class_folders,
+    images,
+    record_writer,
+    records,
+    source_contents,
+)
+from jaxdec.data.vision.class_folders import Facts, ImageFile, Splits
 from jaxdec.data.vision.stored_images import SIZE
 from jaxdec.errors import DataError, first_few, print_warning
 
-Splits = Mapping[str, Sequence[ImageFile]]
-
 # These files lie beside the shards. A workdir recognizes its data by the JSON files there.
-CLASSES = "jaxdec_classes.json"  # The names of the classes, and a digest of the images' labels.
+CLASSES = "jaxdec_classes.json"  # The classes' names, a digest of the images, and their treatment.
 SHRUNK = "jaxdec_shrunk.json"  # The value of --max_side.
 
 
@@ -31,15 +37,21 @@ def prepare(
         return
     found = class_folders.find(source)
     classes = class_folders.classes(source, found)
-    class_folders.check(found, notes_of(name, data_dir))
+    facts = class_folders.check(found, notes_of(name, data_dir))
+    # One scale for all images keeps their relative brightness.
+    bits = max(8, max(each.bits for each in facts.values()) or 16)
     shape = None if max_side else _small_shape([*found["train"], *found["validation"]])
     features = {
         "image": tfds.features.Image(shape=shape),
         "label": tfds.features.ClassLabel(num_classes=len(classes)),
     }
-    notes = {CLASSES: json.dumps({"classes": classes, "digest": class_folders.digest(found)})}
+    known = {"classes": classes, "digest": _contents(found, facts)}
+    notes = {CLASSES: json.dumps(known | {"background": appearance.BACKGROUND, "bits": bits})}
     folder = data_dir / records.OURS / name / "1.0.0"
-    write(folder, source, found, features, max_side, notes, images.upright)
+    edit = functools.partial(appearance.as_shown, bits=bits)
+    write(folder, source, found, facts, features, max_side, notes, edit)
+    if bits < 16:
+        print(f"the 16-bit images use only {bits} bits, so {2**bits - 1:,} becomes white")
     shutil.rmtree(notes_of(name, data_dir), ignore_errors=True)
     print(f"{len(classes):,} classes, numbered from 0: {first_few(list(map(repr, classes)), 10)}")
 
@@ -53,7 +65,7 @@ def _small_shape(files: Iterable[ImageFile]) -> tuple[int, int, int] | None:
     """Returns the shape of the images, if they have only one and need no crop."""
     sizes = set()
     for file in files:
-        sizes.add(size := images.sides(images.upright(file.read())))
+        sizes.add(size := images.sides(appearance.as_shown(file.read())))
         if len(sizes) > 1 or max(size) > SIZE:
             return None
     return *size, 3
@@ -82,7 +94,9 @@ def is_written(
             raise prepared.OtherSourceError(f"--max_side={max_side}: {message}")
         print_warning(message)
     if source:
-        record_writer.check_source(folder, source, lambda: class_folders.digest(find(source)))
+        found = functools.cache(lambda: find(source))
+        if record_writer.check_source(folder, source, lambda: source_contents.of_names(found())):
+            source_contents.check(name, data_dir, source, found(), is_shrunk=stored is not None)
     return True
 
 
@@ -90,6 +104,7 @@ def write(
     folder: pathlib.Path,
     source: pathlib.Path,
     found: Splits,
+    facts: Mapping[ImageFile, Facts],
     features: Mapping[str, Any],
     max_side: int | None,
     notes: Mapping[str, str],
@@ -97,6 +112,7 @@ def write(
 ) -> None:
     """Copies the images that were `found` in `source` into records.
 
+    `facts` come from `class_folders.check`. A test image of an unknown class gets the label −1.
     `edit` returns what to store of an image. With `max_side`, each training image then becomes a
     new JPEG with at most that width and height. See `record_writer.write` for the other arguments.
     """
@@ -110,20 +126,36 @@ def write(
             if max_side is not None and split == "train":
                 image = images.shrunk(image, max_side)
         name = file.name.encode(errors="replace")
-        return {"file_name": name, "image": image, "label": labels[file.class_name]}
+        return {"file_name": name, "image": image, "label": labels.get(file.class_name, -1)}
 
     if max_side is not None:
         notes = {**notes, SHRUNK: json.dumps({"max_side": max_side})}
     features = {"file_name": tfds.features.Text(), **features}
-    record_writer.write(folder, features, found, read, source, class_folders.digest(found), notes)
+    contents = f"{_contents(found, facts)} {source_contents.of_stamps(found)}"
+    notes = {**notes, source_contents.FILE: contents}
+    names = source_contents.of_names(found)
+    record_writer.write(folder, features, found, read, source, names, notes)
+
+
+def _contents(found: Splits, facts: Mapping[ImageFile, Facts]) -> str:
+    return source_contents.of_contents(found, {file: x.checksum for file, x in facts.items()})
+
+
+def about(name: str, data_dir: pathlib.Path) -> dict[str, Any]:
+    """Returns the content of `CLASSES`, or nothing unless the dataset is from class folders."""
+    return _note(name, data_dir, CLASSES)
 
 
 def max_side_of(name: str, data_dir: pathlib.Path) -> int | None:
     """Returns the value with which a dataset was prepared."""
+    return _note(name, data_dir, SHRUNK).get("max_side")
+
+
+def _note(name: str, data_dir: pathlib.Path, file: str) -> dict[str, Any]:
     folder = records.newest(name, data_dir)
-    if folder is None or not (folder / SHRUNK).exists():
-        return None
+    if folder is None or not (folder / file).exists():
+        return {}
     try:
-        return json.loads((folder / SHRUNK).read_text())["max_side"]
-    except (OSError, ValueError, KeyError) as error:
+        return dict(json.loads((folder / file).read_text()))
+    except (OSError, TypeError, ValueError) as error:
         raise prepared.damaged_error(name, folder, data_dir, error) from error

@@ -6,6 +6,7 @@ import importlib.util
 import io
 import math
 from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import numpy as np
 from etils import epy
@@ -16,7 +17,7 @@ from jaxdec.errors import DataError
 
 with epy.lazy_imports():
     import cykooz_resizer
-    from PIL import ExifTags, Image, ImageOps
+    from PIL import Image
 
 Augment = Callable[[np.ndarray, np.random.Generator], np.ndarray]
 Box = tuple[float, float, float, float]  # left, upper, right, lower
@@ -37,6 +38,13 @@ def standardize(
     standardized = images * (scale / 255)
     standardized -= np.asarray(mean, np.float32) * scale  # in place, to avoid a copy
     return standardized
+
+
+def preprocessing(
+    mean: Sequence[float], deviation: Sequence[float], white: int = 255
+) -> dict[str, Any]:
+    """Describes that a pixel x becomes (x / white − mean) / deviation."""
+    return {"white": white, "mean": list(mean), "deviation": list(deviation)}
 
 
 def draw_crops(count: int, rng: np.random.Generator, pad: int = PAD) -> np.ndarray:
@@ -108,20 +116,26 @@ class ImageExamples(IndexableSplit):
 
 def decode(encoded: bytes, mode: str = "RGB") -> "Image.Image":
     """Decodes an image file to 8 bits per channel, in one of Pillow's modes."""
-    return _converted(Image.open(io.BytesIO(encoded)), mode)
+    return converted(Image.open(io.BytesIO(encoded)), mode)
 
 
-def check(encoded: bytes) -> None:
-    """Raises what `decode` would, in less time."""
+def check(encoded: bytes) -> "Image.Image":
+    """Raises what `decode` would, in less time. Returns the image, which may be scaled down."""
     image = Image.open(io.BytesIO(encoded))
     image.draft(None, (1, 1))
-    _converted(image, "RGB")
+    converted(image, "RGB")
+    return image
 
 
-def _converted(image: "Image.Image", mode: str) -> "Image.Image":
+def has_wide_grey(image: "Image.Image") -> bool:
+    """Returns whether an image is grey, with 16 bits. Pillow widens those of a PGM file to 32."""
+    return image.mode.startswith("I;16") or (image.mode, image.format) == ("I", "PPM")
+
+
+def converted(image: "Image.Image", mode: str) -> "Image.Image":
+    """Like `decode`, for an image that has been opened."""
     image.load()
-    # `convert` would clip such values at 255. Pillow widens the 16 bits of a PGM file to 32.
-    if image.mode.startswith("I;16") or (image.mode, image.format) == ("I", "PPM"):
+    if has_wide_grey(image):  # `convert` would clip such values at 255.
         image = Image.fromarray((np.asarray(image) >> 8).astype(np.uint8))
     elif image.mode in ("I", "F"):
         raise ValueError("its pixels are signed or have 32 bits, so their range is unknown")
@@ -153,18 +167,11 @@ def name_image_in_errors(image: str) -> Iterator[None]:
 def shrunk(encoded: bytes, max_side: int) -> bytes:
     """Encodes an image anew, as a JPEG whose longer side has at most `max_side` pixels."""
     image = decode(encoded)
+    if min(image.size) * max_side < max(image.size):  # `thumbnail` would leave no pixel.
+        size = (max_side, 1) if image.width > image.height else (1, max_side)
+        image = image.resize(size, Image.Resampling.LANCZOS)
     image.thumbnail((max_side, max_side), Image.Resampling.LANCZOS, reducing_gap=None)
     image.save(file := io.BytesIO(), "JPEG", quality=QUALITY)
-    return file.getvalue()
-
-
-def upright(encoded: bytes) -> bytes:
-    """Returns an image as it is, or as a new JPEG if a camera has noted that it must be turned."""
-    image = Image.open(io.BytesIO(encoded))
-    if image.getexif().get(ExifTags.Base.Orientation, 1) == 1:
-        return encoded
-    turned = _converted(ImageOps.exif_transpose(image), "RGB")
-    turned.save(file := io.BytesIO(), "JPEG", quality=95)
     return file.getvalue()
 
 

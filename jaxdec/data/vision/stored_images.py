@@ -28,6 +28,11 @@ class Whole:
     mean: ClassVar = (0.5,)
     deviation: ClassVar = (0.25,)
 
+    @property
+    def preprocessing(self) -> dict[str, Any]:
+        """See `Dataset.preprocessing`."""
+        return images.preprocessing(self.mean, self.deviation)
+
     def __call__(self, encoded: bytes, rng: np.random.Generator | None) -> np.ndarray:
         image = images.decode(encoded, MODES[self.shape[-1]])
         if (image.height, image.width) != self.shape[:2]:
@@ -63,6 +68,11 @@ class Crop:
     @property
     def shape(self) -> tuple[int, ...]:
         return self.size, self.size, 3
+
+    @property
+    def preprocessing(self) -> dict[str, Any]:
+        """See `Dataset.preprocessing`."""
+        return images.preprocessing(self.mean, self.deviation) | {"central_crop": self.centre}
 
     @property
     def report(self) -> str:

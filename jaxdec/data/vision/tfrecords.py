@@ -14,6 +14,7 @@ from typing import Any, BinaryIO
 
 import google_crc32c
 
+from jaxdec.data import prepared
 from jaxdec.data.vision import record_writer, records
 from jaxdec.errors import DataError
 
@@ -52,7 +53,7 @@ def _copy_metadata(original: pathlib.Path, folder: pathlib.Path) -> None:
         shutil.copyfile(path, folder / path.name)
     info = json.loads((original / records.INFO).read_bytes())
     (folder / records.INFO).write_text(json.dumps(info | {"fileFormat": records.FORMAT}))
-    record_writer.note_source(folder, original)
+    prepared.note_source(folder, original)
 
 
 def _copy(shard: tuple[Any, Any, int]) -> None:

@@ -97,8 +97,9 @@ def collect_result(
     if shards > 1:
         pure = pure._replace(frozen=_to_host(pure.frozen))
     tokens, count = model_files.token_folder(run.config), run.settings.nodes
+    about = model_files.describe(run.config, run.data.dataset)
     return Result(
-        pure, nodes, mean, records, summary, shards, states, tokens, run.data.labels, count
+        pure, nodes, mean, records, summary, shards, states, tokens, run.data.labels, count, about
     )
 
 

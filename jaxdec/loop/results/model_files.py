@@ -1,6 +1,7 @@
 """Writes a model's arrays to an Orbax checkpoint, a safetensors file or a Hugging Face folder."""
 
 import importlib.util
+import json
 import pathlib
 import tempfile
 from typing import Any
@@ -25,6 +26,8 @@ from jaxdec.xla.platforms import host_device
 with epy.lazy_imports():
     import orbax.checkpoint as ocp
 
+DESCRIPTION = "jaxdec.json"  # A file in an Orbax folder, or a key of a safetensors file's metadata.
+
 
 def check_destination(
     out: storage.Path,
@@ -42,19 +45,44 @@ def check_destination(
         raise ConfigError(f"writing {out} needs safetensors: pip install 'jaxdec[safetensors]'")
 
 
-def write(arrays: PyTree, out: storage.Path, *, fits_on_device: bool) -> None:
+def describe(config: ConfigDict, dataset: object) -> dict[str, Any] | None:
+    """Says in plain data how to build a built-in model and its inputs. Returns None for others."""
+    is_built_in = config.task.file is None and config.model.pretrained is None
+    if not (is_built_in and isinstance(dataset, data.Dataset)):
+        return None
+    fields = {field: x for field, x in config.model.to_dict().items() if x is not None}
+    return {
+        "model": fields.pop("name"),
+        "input_shape": list(map(int, dataset.input_shape)),
+        "classes": int(dataset.classes),
+        "arguments": fields,
+        "dataset": config.data.name,
+        "class_names": dataset.class_names,
+        "preprocessing": dataset.preprocessing,
+    }
+
+
+def write(
+    arrays: PyTree,
+    out: storage.Path,
+    *,
+    fits_on_device: bool,
+    description: dict[str, Any] | None = None,
+) -> None:
     """Saves `arrays` to `out` without involving other processes.
 
     A path ending in ".safetensors" gives a safetensors file, and any other an Orbax checkpoint.
+    Either includes the `description` from `describe`.
 
     If `fits_on_device` is true and the job has one process, the arrays are moved to a device before
     Orbax saves them. Orbax will then restore them as JAX arrays rather than NumPy arrays.
     """
     arrays = stored_weights.read_to_host(arrays)
+    notes = {DESCRIPTION: json.dumps(description, indent=1)} if description else {}
     with as_checkpoint_error(f"writing {out}"):
         out.parent.mkdir(parents=True, exist_ok=True)
         if out.suffix == ".safetensors":
-            _write_safetensors(_without_value_suffix(arrays), out)
+            _write_safetensors(_without_value_suffix(arrays), out, notes or None)
             return
         if empty := [name for name, x in by_name(arrays).items() if 0 in x.shape]:
             warn(
@@ -71,6 +99,8 @@ def write(arrays: PyTree, out: storage.Path, *, fits_on_device: bool) -> None:
             checkpointer.save(
                 storage.strict(out), {"value": arrays} if is_array(arrays) else arrays
             )
+        for name, text in notes.items():
+            storage.write_atomically(out / name, text.encode())
 
 
 def _portable_sharding() -> jax.NamedSharding:

@@ -49,6 +49,7 @@ class Result:
       token_folder: The folder of the run's token files, whose tokenizer an export includes.
       labels: The attribute `labels`.
       count: The number of nodes, if there are more labels, which are then dealt out in turn.
+      description: What an export says about a built-in model and its inputs.
 
     Attributes:
       labels: The labels of the graph's nodes, in their order, or else the values of `split_by`. It
@@ -70,6 +71,7 @@ class Result:
     labels: tuple[Hashable, ...] = ()
     _optimizer_states: Callable[[int], PyTree] | None = None
     _token_folder: pathlib.Path | None = None
+    _description: dict[str, Any] | None = None
 
     def __init__(
         self,
@@ -83,11 +85,12 @@ class Result:
         token_folder: pathlib.Path | None = None,
         labels: tuple[Hashable, ...] = (),
         count: int | None = None,
+        description: dict[str, Any] | None = None,
     ):
         self._bind, self._frozen, self._shards = pure.bind, pure.frozen, shards
         self._nodes, self._mean, self._records = nodes, mean, records
         self._optimizer_states = optimizer_states
-        self._token_folder = token_folder
+        self._token_folder, self._description = token_folder, description
         self.labels, self._count = labels, count or len(labels)
         self.summary = with_nan(summary)
 
@@ -163,7 +166,8 @@ class Result:
     ) -> None:
         """Saves the average of the nodes' models, for use without jaxdec.
 
-        Batch statistics and frozen parameters are included.
+        Batch statistics and frozen parameters are included. So are, for a built-in model and
+        dataset, the model's arguments, the names of the classes, and the inputs' preprocessing.
 
         In a multi-process job, the first process writes the file, and the others return at once.
 
@@ -190,7 +194,12 @@ class Result:
         model_files.check_destination(out, format, dtype, merge_onto)
         model = self._bind(*self._mean, self._frozen)
         if format is None:
-            model_files.write(arrays_of(model), out, fits_on_device=self._shards == 1)
+            model_files.write(
+                arrays_of(model),
+                out,
+                fits_on_device=self._shards == 1,
+                description=self._description,
+            )
         else:
             model_files.write_published(model, out, format, dtype, merge_onto, self._token_folder)
 
