@@ -162,7 +162,8 @@ class Model(NamedTuple):
             value = scale * sum((jnp.where(jnp.isinf(x), 0, x) ** 2).sum() for x in errors) / 2
             if self.is_scaled:  # This adds zero, but its gradient overflows at the first scales.
                 value += 16 * jnp.float32(jnp.float16(jnp.tanh(value))[None] @ np.float16([0]))
-            return value
+            square = _target(jax.tree.map(jnp.square, batch))
+            return value, {"square": square, "root": jnp.sqrt(square)}
 
         return (self.build(), loss), {"trainable": lambda path, _: path[0] != FROZEN[0]}
 
@@ -601,6 +602,8 @@ def _check(life, result, expected):
             assert rate == pytest.approx(factor * state.setting.rate), "the logged rate"
         else:
             assert set(rates.values()) == {state.setting.rate}, "the logged rate"
+    for step, root in result.history.get("train/root", {}).items():
+        _assert_close(root**2, result.history["train/square"][step], "a function of pooled sums")
     losses = result.history.get("eval/loss", {})
     assert list(losses) == sorted(expected.evaluations)
     counts_bytes = life.algorithm != "choco"  # Its messages also have indices.
