@@ -218,8 +218,11 @@ def check_may_write(target: Path, *, waits: bool = True) -> None:
             guard(waits)
 
 
-def write_atomically(target: Path, content: bytes) -> None:
-    """Writes a file so that readers see either all of it or its previous version."""
+def write_atomically(target: Path, content: bytes, *, is_private: bool = False) -> None:
+    """Writes a file so that readers see either all of it or its previous version.
+
+    With `is_private`, only its owner can read a local file.
+    """
     check_may_write(target)
     if is_remote(target):  # An upload is atomic already.
         with as_os_error():
@@ -227,6 +230,9 @@ def write_atomically(target: Path, content: bytes) -> None:
         return
     partial = target.with_suffix(".partial")
     try:
+        if is_private:
+            partial.unlink(missing_ok=True)
+            pathlib.Path(partial).touch(0o600)
         with partial.open("wb") as file:
             file.write(content)
             file.flush()

@@ -14,7 +14,7 @@ import jax
 from flax import nnx
 from ml_collections import ConfigDict
 
-from jaxdec import copied_code, topology
+from jaxdec import copied_code, storage, topology
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import table
 from jaxdec.config import own_imports, syntax, trust
@@ -34,6 +34,11 @@ _compile = functools.lru_cache(16)(compile)  # A sweep executes its file twice f
 
 class Lines(list[str]):
     """A value of `Task.scores` that is saved as a text file in the workdir, and is not logged."""
+
+    def save(self, folder: storage.Path, metric: str) -> None:
+        """Writes the file of the score that is logged as `metric`."""
+        path = folder / f"{metric.removeprefix('eval/')}.txt"
+        storage.write_whole(path, "".join(f"{line}\n" for line in self))
 
 
 class Indexable(Protocol):

@@ -1,7 +1,8 @@
 """Describes a computation by a hash of its operations and by digests of its constants.
 
 Only the values on which the results depend count, so names, `jax.jit`, `jax.checkpoint` and
-`jax.debug.print` do not. A constant may come from private data, so none is stored as it is.
+`jax.debug.print` do not, and neither does the order of a sum. A constant may come from private
+data, so none is stored as it is.
 
 >>> def described(f):
 ...     graph = ValueGraph()
@@ -36,12 +37,20 @@ Description = dict[str, Any]
 _CALLS = ("jit", "closed_call", "custom_jvp_call", "custom_vjp_call", "eval_jaxpr")
 _IDENTITIES = ("name", "sharding_constraint", "optimization_barrier")
 _ROUNDING = 5e-6  # The relative difference up to which two scalars are the same.
+PRECISION = "the precision of its products"  # A result of `change`.
 
 
 def change(old: Description, new: Description) -> str | None:
     """Says what differs between two descriptions, as far as both are known."""
     if "operations" not in old or "operations" not in new:
         return None
+    if (found := _ordered_change(old, new)) is None or not old.get("unordered"):
+        return found
+    are_same = [x == y for x, y in zip(old["unordered"], new.get("unordered", "??"), strict=True)]
+    return None if all(are_same) else PRECISION if any(are_same) else found
+
+
+def _ordered_change(old: Description, new: Description) -> str | None:
     if old["operations"] != new["operations"]:
         return "its operations"
     is_close = np.allclose(old["floats"], new["floats"], rtol=0, atol=_ROUNDING)
@@ -67,6 +76,8 @@ class ValueGraph:
         self._constants: dict[int, Any] = {}  # A number, or the digest of an array.
         self._writes: list[int] = []  # The equations that may write to a mutable reference.
         self._unknown: dict[int, str] = {}  # The equations whose code is not in the jaxpr.
+        self._plain: dict[int, str] = {}  # The operations of products, without their precision.
+        self._sums: set[int] = set()  # The values that are the sum of their operands.
 
     def add(self, jaxpr: core.ClosedJaxpr) -> list[int]:
         """Adds the values of a jaxpr, and returns its results."""
@@ -93,9 +104,46 @@ class ValueGraph:
             "exact": _hash([signs.tolist(), *(x for x in constants if isinstance(x, int | str))]),
             "floats": (weights * logarithms).sum(1).tolist(),
             "arrays": [x for x in constants if isinstance(x, list)],
+            "unordered": [
+                self._unordered(lines[0], sorted(position), x) for x in ({}, self._plain)
+            ],
         }
         unknown = [reason for i, reason in self._unknown.items() if i in position]
         return found | ({"unknown": unknown[0]} if unknown else {})
+
+    def _unordered(self, root: _Value, used: Sequence[int], renamed: dict[int, str]) -> str:
+        """Returns an exact hash that depends neither on the order of sums nor on rematerialization.
+
+        The hash of a sum is the sum of its terms' hashes. Loops of one length share their index,
+        so a value that one stacks for another equals the same value when it is computed again.
+        A carry depends on its own update, so the pass is repeated while it tells more carries
+        apart.
+        """
+        carries = {i: x.operands[2] for i in used if (x := self._values[i]).operation == "carry"}
+        updates, count = dict.fromkeys(carries, 0), 0
+        while True:
+            hashes, items = dict[int, int](), dict[tuple[int, int], int]()
+            for i in used:
+                name, operands, tag = self._values[i]
+                parts: list[Any] = [hashes[x] for x in (operands[:2] if i in carries else operands)]
+                if name.startswith("scan "):
+                    name = name.rpartition(" ")[0]  # Only a carry depends on the direction.
+                elif i in carries:
+                    parts += [self._values[operands[0]].operation, updates[i]]
+                elif isinstance(tag, bytes):
+                    parts.append(tag)
+                hashes[i] = int(_hash((renamed.get(i, name), parts)), 16)
+                if name == "stacked":
+                    items[parts[0], hashes[i]] = parts[1]
+                elif name == "slice":
+                    hashes[i] = items.get(tuple(parts), hashes[i])
+                elif i in self._sums:
+                    hashes[i] = sum(parts) % 2**256
+            updates = {i: hashes[x] for i, x in carries.items()}
+            rules = {(hashes[i], updates[i]) for i in carries}
+            if len(rules) == count:
+                return _hash([root.operation, [hashes[i] for i in root.operands], sorted(rules)])
+            count = len(rules)
 
     def _add_nested(self, jaxpr: Any, scope: int) -> list[int]:
         """Adds a jaxpr whose arguments are known only by their positions."""
@@ -137,6 +185,9 @@ class ValueGraph:
         if has_reference:  # Its result depends on the writes so far.
             operands += (scope, *self._writes[-1:])
         call = self._index(_Value(name, operands))
+        if "precision" in params:
+            others = _parts(params | {"precision": None})
+            self._plain[call] = internals.name_of(equation) + " ".join(map(str, others))
         if bodies:
             nested = [i for body in bodies for i in self._add_nested(body, call)]
             call = self._index(_Value("nested", (call, *nested)))
@@ -145,7 +196,9 @@ class ValueGraph:
         if equation.primitive.name.endswith("_callback") or internals.is_users_hijax(equation):
             self._unknown[call] = f"the code behind its {internals.name_of(equation)} is not traced"
         outputs = enumerate(equation.outvars)
-        return [self._index(_Value(f"output {i} {_type(v)}", (call,))) for i, v in outputs]
+        results = [self._index(_Value(f"output {i} {_type(v)}", (call,))) for i, v in outputs]
+        self._sums.update([call, *results] * _is_sum(equation))
+        return results
 
     def _add_scan(self, equation: core.JaxprEqn, operands: Sequence[int], scope: int) -> list[int]:
         """Follows each result through the loop by itself, so that unused ones do not count."""
@@ -214,6 +267,14 @@ def _parts(x: Any) -> Iterator[Any]:
         yield from itertools.chain("(", *map(_parts, x), ")")
     elif dataclasses.is_dataclass(x) and not isinstance(x, type):
         yield from _parts([getattr(x, field.name) for field in dataclasses.fields(x)])
+
+
+def _is_sum(equation: core.JaxprEqn) -> bool:
+    """A checkpoint rounds what it saves to its own dtype, which is a sum of one term."""
+    if equation.primitive.name == "reduce_precision":
+        own = jnp.finfo(equation.outvars[0].aval.dtype)  # type: ignore[attr-defined]
+        return equation.params == {"exponent_bits": own.nexp, "mantissa_bits": own.nmant}
+    return equation.primitive.name in ("add", "add_any")
 
 
 def _is_reference(variable: Any) -> bool:

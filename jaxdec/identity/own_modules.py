@@ -1,21 +1,14 @@
 """Identifies the code that a run takes from its config file and the user's modules."""
 
-import ast
-import contextlib
 import functools
-import importlib.machinery
-import importlib.util
-import os
-import sys
-import sysconfig
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from ml_collections import ConfigDict
 
-import jaxdec
-from jaxdec import copied_code, storage
+from jaxdec import storage
 from jaxdec.config import task, used_code
+from jaxdec.config.user_modules import imported, loaded_modules
 from jaxdec.errors import ConfigError
 from jaxdec.migration import digests as migration
 from jaxdec.workdir import workdir
@@ -23,7 +16,6 @@ from jaxdec.workdir.checkpoint import is_saved
 
 FILE = "modules.json"  # A digest of each of the user's modules, from when the run began.
 USED = "used code"  # The key in that file for `used_code.digest`, with these modules.
-_LIBRARIES = (sysconfig.get_path("stdlib") + os.sep, os.path.dirname(jaxdec.__file__) + os.sep)
 
 
 class Code:
@@ -38,13 +30,13 @@ class Code:
 
     def __init__(self, locate: Callable[[str], str | None] | None = None):
         self.found: dict[str, tuple[str, str]] = {}
-        self._locate = locate or _origin
+        self._locate = locate
         self._imported: dict[str | None, dict[str, str]] = {None: {}}
 
     def modules(self, fields: Mapping[str, Any]) -> dict[str, str]:
         """Returns the source of each module that a config's file imports, directly or not."""
         if (source := fields["task"]["source"]) not in self._imported:
-            found = _imported(source, self._locate)
+            found = imported(source, self._locate)
             self._imported[source] = {name: text for name, (_, text) in found.items()}
             self.found |= found
         return self._imported[source]
@@ -119,70 +111,6 @@ class Code:
         if USED in recorded and recorded[USED] in migration.of_run(fields, self.modules(fields)):
             recorded[USED] = self.of_config(fields)
         return recorded
-
-
-def _imported(source: str, locate: Callable[[str], str | None]) -> dict[str, tuple[str, str]]:
-    found: dict[str, tuple[str, str]] = {}
-    unread = [("", source)]  # Sources, and the packages of their relative imports.
-    while unread:
-        for name in set(_import_statements(*unread.pop())) - found.keys():
-            if (path := locate(name)) and (text := _own_source(path)) is not None:
-                found[name] = path, text
-                is_package = os.path.basename(path) == "__init__.py"
-                unread.append((name if is_package else _parent(name), text))
-    return found
-
-
-def _import_statements(package: str, source: str) -> Iterator[str]:
-    """Yields each name that may be an imported module, and the packages above it."""
-    for node in ast.walk(ast.parse(source)):
-        names = [x.name for x in node.names] if isinstance(node, ast.Import) else []
-        if isinstance(node, ast.ImportFrom):
-            with contextlib.suppress(ImportError):  # Executing the statement reports that.
-                base = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
-                names = [f"{base}.{x.name}" for x in node.names]
-        for name in names:
-            while name:
-                yield name
-                name = _parent(name)
-
-
-def _parent(name: str) -> str:
-    return name.rpartition(".")[0]
-
-
-def _origin(name: str) -> str | None:
-    return copied_code.paths.get(name) or getattr(_spec(name), "origin", None)
-
-
-def _spec(name: str) -> importlib.machinery.ModuleSpec | None:
-    """Finds a module without importing it or its package."""
-    if not _parent(name):
-        if name in sys.modules:
-            return None if name == "__main__" else getattr(sys.modules[name], "__spec__", None)
-        return importlib.util.find_spec(name)
-    places = getattr(_spec(_parent(name)), "submodule_search_locations", None)
-    last = name.rpartition(".")[2]
-    return importlib.machinery.PathFinder.find_spec(last, list(places)) if places else None
-
-
-def loaded_modules() -> Iterator[tuple[str, str, str]]:
-    """Yields the name, path and source of the user's loaded modules, but not the main program."""
-    for name, module in list(sys.modules.items()):
-        path = str(getattr(module, "__dict__", {}).get("__file__"))
-        if (source := _own_source(path)) is not None and not name.endswith("_main__"):
-            yield name, path, source
-
-
-def _own_source(path: str) -> str | None:
-    """Returns the text of a Python file, unless it is installed."""
-    if f"-packages{os.sep}" in path or path.startswith(_LIBRARIES) or not path.endswith(".py"):
-        return None
-    # The file may have been removed or half edited since it was imported.
-    with contextlib.suppress(OSError, SyntaxError, ValueError):
-        _digest("", source := task.read(path))
-        return source
-    return None
 
 
 @functools.cache

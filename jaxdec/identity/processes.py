@@ -18,9 +18,7 @@ from ml_collections import ConfigDict
 
 import jaxdec
 from jaxdec import storage
-from jaxdec.config import automatic, factories, serialization, task
-from jaxdec.config.completion import with_overrides
-from jaxdec.config.defaults import USUAL_GRAPH
+from jaxdec.config import serialization, task
 from jaxdec.config.factories import differences
 from jaxdec.config.saved_fields import by_dotted_name
 from jaxdec.data import sources
@@ -33,7 +31,6 @@ from jaxdec.run.run import Run
 from jaxdec.workdir import stored, workdir
 
 PACKAGES = ("jax", "jaxlib", "flax", "optax", "numpy")
-SETTINGS = ("jax_enable_x64", "jax_default_prng_impl", "jax_threefry_partitionable")
 # `OWN` fields may differ between processes. `FILES` are compared by content rather than by path.
 OWN = ("watchdog_seconds", "profile_steps", "wandb")
 FILES = (
@@ -71,36 +68,14 @@ def built(config: ConfigDict, make: Callable[[], Run], processes: Processes = JA
         run = make()
         report["built"] = _describe_run(run)
         if run.settings.check_workdir:
-            report["identity"] = vars(record.code_identity(run, record.Identity(), own_tests=False))
+            code = record.describe_code(run, None, None, {}, own_tests=False)
+            report["identity"] = vars(record.Identity(code, record.environment(run.program)))
     except ConfigError as error:
         report["error"] = str(error)
     everyone = [json.loads(each) for each in processes.gather(json.dumps(report))]
     processes.on_first(lambda: compare(everyone), ConfigError)
     assert run is not None
     return run
-
-
-def config_for_workdir(
-    config: ConfigDict, folder: storage.Path | None, processes: Processes = JAX_PROCESSES
-) -> ConfigDict:
-    """Fills in what a config leaves open as a workdir's run chose it. All processes call this."""
-    usual = config.topology.to_dict() | {"name": USUAL_GRAPH}
-    chosen = factories.with_graph(config).topology.to_dict()
-    is_replaced = config.topology.name is None and chosen != usual
-    if folder is None or not (automatic.is_open(config) or is_replaced):
-        return config
-
-    def read() -> dict[str, Any] | None:
-        if workdir.read_if_exists(folder / "config.json") is None:
-            return None
-        saved = workdir.read_config(folder, f"--workdir={folder}")
-        return {name: saved[name] for name in ("local_steps", "outer", "algorithm", "topology")}
-
-    saved = processes.on_first(read, ConfigError)
-    is_same_method = saved and saved["algorithm"]["name"] == config.algorithm.name
-    if is_replaced and is_same_method and saved["topology"] == usual:
-        config = with_overrides(config, topology=usual)
-    return automatic.as_saved(config, saved)
 
 
 def compare(everyone: Sequence[dict[str, Any]]) -> None:
@@ -168,7 +143,7 @@ def _describe_inputs(config: ConfigDict) -> dict[str, Any]:
         ),
         "version of": versions
         | {"jaxdec": jaxdec.__version__, "Python": "{}.{}".format(*sys.version_info)},
-        "setting": {name: getattr(jax.config, name) for name in SETTINGS},
+        "setting": record.jax_options(),
     }
 
 

@@ -12,18 +12,24 @@ import numpy as np
 
 import jaxdec
 from jaxdec import topology
-from jaxdec.config import task
-from jaxdec.config.settings import Settings
-from jaxdec.data import digests, sources
+from jaxdec.config import task, used_objects
+from jaxdec.config.completion import with_overrides
+from jaxdec.config.settings import Settings, resolve
+from jaxdec.data import digests, partition, sources
+from jaxdec.data.normalize import columns
 from jaxdec.identity import descriptions, own_modules, traces, weights
 from jaxdec.identity.descriptions import Description
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
-from jaxdec.topology import blocks
+from jaxdec.topology import Topology, blocks
 
-Part = Literal["training", "frozen", "test data", "evaluation", "metrics", "weights"]
+Part = Literal["training", "frozen", "test data", "evaluation", "metrics", "weights", "precision"]
 Code = dict[Part, dict[str, Description]]
+SCORING = ("test data", "evaluation", "metrics")  # The parts on which training does not depend.
 
+_OPTIONS = ("enable_x64", "default_prng_impl", "threefry_partitionable", "random_seed_offset")
+_PRECISION = "jax_default_matmul_precision"
+_OWN = "the nodes' own "
 _version = functools.cache(importlib.metadata.version)
 
 
@@ -32,8 +38,12 @@ class Identity:
     """What a run trains, as JSON values. Nothing in it is a value of the data.
 
     Attributes:
-      code: The description of each of the user's functions, or None if an earlier version of jaxdec
-        has left none.
+      code: The description of each of the user's functions on a stand-in for the graph, or None if
+        an earlier version of jaxdec has left none.
+      own: The same on the run's own graph, which has `own_nodes` nodes.
+      options: JAX's options for random numbers and for precision.
+      reader: A digest of the code behind training data that `data` has only samples of, or None if
+        it is not known.
       environment: The versions and the device, with which the same code may have another jaxpr.
       source: Digests of the config file and its modules, if these hold all the code.
       nodes: The number of nodes.
@@ -55,6 +65,10 @@ class Identity:
     parameters: list[list[int]] | None = None
     initial: dict[str, digests.Digest] = dataclasses.field(default_factory=dict)
     frozen: digests.Digest | None = None
+    own: Code | None = None
+    own_nodes: int | None = None
+    options: dict[str, Any] = dataclasses.field(default_factory=dict)
+    reader: str | None = None
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> "Identity":
@@ -74,11 +88,17 @@ class Identity:
 
 
 class Difference(NamedTuple):
-    """One way in which two records differ, or with `is_known=False` may differ."""
+    """One way in which two records differ, or with `is_known=False` may differ.
+
+    With `is_seen`, the descriptions differ, but the environment may be the cause. `curves` has the
+    logged metrics that have another meaning now, or a prefix such as "eval/" for all of its kind.
+    """
 
     part: Part
     text: str
     is_known: bool = True
+    is_seen: bool = False
+    curves: tuple[str, ...] = ()
 
 
 def is_needed(run: Run) -> bool:
@@ -94,27 +114,48 @@ def environment(program: Program) -> list[Any]:
     return [*versions, program.placement.device.device_kind, model.remat, model.flash_attention]
 
 
-def code_identity(run: Run, like: Identity, *, own_tests: bool = True) -> Identity:
-    """Returns the record of a run's code, traced at the batch shapes of `like` where possible.
+def jax_options() -> dict[str, Any]:
+    """Returns the options of JAX that decide a run's random numbers and dtypes."""
+    return {f"jax_{name}": getattr(jax.config, f"jax_{name}") for name in _OPTIONS}
+
+
+def describe_code(
+    run: Run, like: Code | None, on: Topology | None, memo: traces.Memo, *, own_tests: bool = True
+) -> Code:
+    """Describes a run's code as `traces` does, at the batch shapes of `like` where possible.
 
     With `own_tests=False`, it does not depend on the test sets of this process's nodes.
     """
-    code: Code = {"training": traces.describe_optimizers(run.program)}
-    if run.settings.model_name is None:
-        trained, metrics = traces.describe_training(run.program, like.batch_shapes, run.shared)
-        code = {
-            "training": {traces.LOSS: trained} | code["training"],
-            "metrics": {"training metrics": metrics},
-            "evaluation": _evaluations(run, (like.code or {}).get("evaluation", {}), own_tests),
-        }
-    return Identity(code, environment(run.program))
+    code: Code = {"training": traces.describe_optimizers(run.program, on, memo)}
+    if run.settings.model_name is not None:
+        return code
+    parts, batch = run.settings.accumulate if on else 1, columns(run.program.batches[0])
+    micro = {name: [x.shape[0] // parts, *x.shape[1:]] for name, x in batch.items() if x.ndim}
+    shapes = Identity(like).batch_shapes or micro
+    trained, metrics = traces.describe_training(run.program, shapes, run.shared, on)
+    return {
+        "training": {traces.LOSS: trained} | code["training"],
+        "metrics": {"training metrics": metrics | {"prefix": "train/"}},
+        "evaluation": _evaluations(run, (like or {}).get("evaluation", {}), on, own_tests),
+    }
 
 
-def run_identity(run: Run, like: Identity) -> Identity:
-    """Returns a run's whole record on the first process. All processes must call this."""
+def run_identity(run: Run, like: Identity, *, is_finished: bool = False) -> Identity:
+    """Returns a run's whole record on the first process. All processes must call this.
+
+    A finished run keeps the nodes of `like`, even if an elastic job has another size.
+    """
     settings, model, found = run.settings, run.program.model, Identity()
     if run.processes.is_first:
-        found = code_identity(run, like)
+        graph = traces.own_graph(_with_nodes(settings, like.own_nodes if is_finished else None))
+        memo: traces.Memo = {}
+        found = Identity(
+            describe_code(run, like.code, None, memo),
+            environment(run.program),
+            own=describe_code(run, like.own, graph, memo),
+            own_nodes=graph.n,
+            options=jax_options() | {_PRECISION: getattr(jax.config, _PRECISION)},
+        )
     if settings.model_name is None:
         own = {k: _summary(run, x) for k, x in run.data.named_sources().items()}
         everyone = map(json.loads, run.processes.gather(json.dumps(own)))
@@ -132,8 +173,22 @@ def run_identity(run: Run, like: Identity) -> Identity:
                 "initial weights": traces.describe_initializer(model.initialize)
             }
     if run.config.task.source is not None and run.config.task.file != task.OBJECTS:
-        found = dataclasses.replace(found, source=own_modules.Code().digests(run.config))
+        source = own_modules.Code().digests(run.config)
+        found = dataclasses.replace(found, source=source, reader=_reader(run))
     return dataclasses.replace(found, nodes=settings.nodes, graphs=graphs_of(settings))
+
+
+def _reader(run: Run) -> str | None:
+    train = (x for name, x in run.data.named_sources().items() if name.startswith("train"))
+    is_whole = run.settings.model_name or all(type(x) is sources.ArraySource for x in train)
+    return "none" if is_whole else used_objects.of_source(run.task.train)
+
+
+def _with_nodes(settings: Settings, nodes: int | None) -> Settings:
+    if nodes in (None, settings.nodes) or not settings.elastic or settings.graphs is not None:
+        return settings
+    resized = with_overrides(settings.config, nodes=nodes, mesh={"node": None, "local": None})
+    return resolve(resized, loss_weights=(1.0,) * nodes * bool(settings.loss_weights))
 
 
 def graphs_of(settings: Settings) -> list[digests.Digest] | None:
@@ -161,13 +216,15 @@ def differences(old: Identity, new: Identity, *, may_swap: bool = False) -> list
     graphs = zip(old.graphs or (), new.graphs or (), strict=False)
     if old.nodes == new.nodes and not all(digests.same_digest(*pair) for pair in graphs):
         found.append(Difference("training", "topology (the graphs that it returns)"))
-    found += (
-        x for x in _code_differences(old, new) if x.is_known or not _has_same_source(old, new)
-    )
+    for name in (x for x in old.options if old.options[x] != new.options.get(x, old.options[x])):
+        text = f"JAX's option {name} ({old.options[name]}, now {new.options[name]})"
+        found.append(Difference("precision" if name == _PRECISION else "training", text))
+    found += (x for x in _code_differences(old, new) if x.is_known or not has_same_source(old, new))
     return [*found, *_weight_differences(old, new)]
 
 
-def _has_same_source(old: Identity, new: Identity) -> bool:
+def has_same_source(old: Identity, new: Identity) -> bool:
+    """Returns whether both runs are known to have the same config file and modules."""
     is_known = old.source.get(own_modules.USED) is not None and own_modules.USED in new.source
     return is_known and all(old.source.get(name, x) == x for name, x in new.source.items())
 
@@ -178,19 +235,47 @@ def _code_differences(old: Identity, new: Identity) -> Iterator[Difference]:
             "training", "code (the run has no description of it, as before jaxdec 0.12)", False
         )
         return
-    for part in dict.fromkeys([*new.code, *old.code]):
-        before, now = old.code.get(part, {}), new.code.get(part, {})
+    theirs, ours = old.code, new.code
+    if old.own and new.own and old.own_nodes == new.own_nodes:
+        theirs, ours = theirs | old.own, ours | new.own
+    for part in dict.fromkeys([*ours, *theirs]):
+        before, now = theirs.get(part, {}), ours.get(part, {})
         for name in dict.fromkeys([*now, *before]):
-            if name not in before or name not in now:
-                # Only a sharded run has an initializer, in place of its weights.
-                reason = "the sharding differs" if part == "weights" else "added or removed"
-                yield Difference(part, f"{name} ({reason})", part != "weights")
-            elif before[name].get("inputs") != now[name].get("inputs"):
-                yield Difference(part, f"{name} (it needs other shapes now)", False)
-            elif change := descriptions.change(before[name], now[name]):
-                yield _unless_moved(old, new, part, name, change)
-            elif unknown := now[name].get("unknown") or before[name].get("unknown"):
-                yield Difference(part, f"{name} ({unknown})", False)
+            if found := _difference(old, new, part, name, before.get(name), now.get(name)):
+                yield found._replace(curves=_curves(part, before.get(name), now.get(name)))
+
+
+def _difference(
+    old: Identity,
+    new: Identity,
+    part: Part,
+    name: str,
+    before: Description | None,
+    now: Description | None,
+) -> Difference | None:
+    if before is None or now is None:
+        # Only a sharded run has an initializer, in place of its weights.
+        reason = "the sharding differs" if part == "weights" else "added or removed"
+        return Difference(part, f"{name} ({reason})", part != "weights")
+    if before.get("inputs") != now.get("inputs"):
+        return Difference(part, f"{name} (it needs other shapes now)", False)
+    if change := descriptions.change(before, now):
+        is_rounding = change == descriptions.PRECISION and part == "training"
+        return _unless_moved(old, new, "precision" if is_rounding else part, name, change)
+    unknown = now.get("unknown") or before.get("unknown")
+    return Difference(part, f"{name} ({unknown})", False) if unknown else None
+
+
+def _curves(part: Part, before: Description | None, now: Description | None) -> tuple[str, ...]:
+    """Returns `Difference.curves`, for a description that has changed or become None."""
+    if part not in SCORING or before is None or "inputs" not in before | (now or {}):
+        return ()
+    if "each" not in before:
+        return ("train/" if part == "metrics" else "eval/",)
+    each = (now or {}).get("each", {})
+    same = {k for k, x in each.items() if "unknown" not in x and k in before["each"]}
+    same = {k for k in same if not descriptions.change(before["each"][k], each[k])}
+    return tuple(before["prefix"] + name for name in before["each"] if name not in same)
 
 
 def _weight_differences(old: Identity, new: Identity) -> Iterator[Difference]:
@@ -206,9 +291,8 @@ def _unless_moved(old: Identity, new: Identity, part: Part, name: str, change: s
     """Returns a difference that is known only if the environment cannot have caused it."""
     if old.environment == new.environment:
         return Difference(part, f"{name} ({change})")
-    return Difference(
-        part, f"{name} ({change}, along with a package's version or the device)", False
-    )
+    text = f"{name} ({change}, along with a package's version or the device)"
+    return Difference(part, text, is_known=False, is_seen=True)
 
 
 def _data_differences(old: Identity, new: Identity, may_swap: bool) -> Iterator[Difference]:
@@ -221,13 +305,16 @@ def _data_differences(old: Identity, new: Identity, may_swap: bool) -> Iterator[
     before, now = dict(old.data), dict(new.data)
     is_resized = old.nodes != new.nodes
     if old.own_tests is not None and new.own_tests is not None and not is_resized:
-        before |= {f"the nodes' own {name}": x for name, x in old.own_tests.items()}
-        now |= {f"the nodes' own {name}": x for name, x in new.own_tests.items()}
+        before |= {_OWN + name: x for name, x in old.own_tests.items()}
+        now |= {_OWN + name: x for name, x in new.own_tests.items()}
     of_nodes = [x for name, x in before.items() if name.startswith("train(")]
     for name in dict.fromkeys([*now, *before]):
         part: Part = "training" if name.startswith("train") else "test data"
+        scored = (old.code or {}).get("evaluation", {}).get(_evaluation_of(name))
+        curves = _curves(part, scored, None) if old.code else ("eval/",)
         if name not in before or name not in now:
-            yield from [Difference(part, f"{name} (added or removed)")] * (part != "training")
+            changed = Difference(part, f"{name} (added or removed)", curves=curves)
+            yield from [changed] * (part != "training")
             continue
         is_own, former = name.startswith("train("), before[name]
         if is_resized and is_own:  # The data has been divided anew.
@@ -240,7 +327,7 @@ def _data_differences(old: Identity, new: Identity, may_swap: bool) -> Iterator[
         found = compare(former)
         if found and may_swap and is_own:  # The mildest of the comparisons counts.
             found = min(map(compare, of_nodes), key=lambda x: [y.is_known for y in x])
-        yield from found
+        yield from (x._replace(curves=curves) for x in found)
 
 
 def _dataset_differences(
@@ -254,7 +341,7 @@ def _dataset_differences(
 
 
 def _evaluations(
-    run: Run, former: Mapping[str, Description], own_tests: bool
+    run: Run, former: Mapping[str, Description], on: Topology | None, own_tests: bool
 ) -> dict[str, Description]:
     """Describes the loss on the columns of each test set, or without any on those of training."""
     program, dataset = run.program, run.data.dataset
@@ -266,20 +353,29 @@ def _evaluations(
         )
     found = {}
     for name, test in tests.items():
-        label = f"evaluation of {sources.label_of_test(name)}"
+        label = _evaluation_of(sources.label_of_test(name))
         shapes = former.get(label, {}).get("inputs")
-        found[label] = traces.describe_evaluation(program, test, shapes, run.shared)
+        described = traces.describe_evaluation(program, test, shapes, run.shared, on)
+        found[label] = described | {"prefix": f"eval/{name}/" if name else "eval/"}
     if not tests:
         shapes = former.get("evaluation", {}).get("inputs")
-        described = traces.describe_evaluation(program, None, shapes, run.shared)
-        found = {"evaluation": described} if "operations" in described else {}
+        described = traces.describe_evaluation(program, None, shapes, run.shared, on)
+        found = {"evaluation": described | {"prefix": "eval/"}} if "operations" in described else {}
     if run.task.scores is not None:
-        found["scores"] = {"unknown": "it is not traced"}
+        found["scores"] = {}  # Its code is compared along with that of the callbacks.
     return found
 
 
+def _evaluation_of(test: str) -> str:
+    return f"evaluation of {test.removeprefix(_OWN)}"
+
+
 def _summary(run: Run, source: Any) -> digests.Description:
-    return digests.describe(source, run.shared, is_cut=run.settings.eval_examples is not None)
+    found = digests.describe(source, run.shared, is_cut=run.settings.eval_examples is not None)
+    is_split = run.config.data.partition not in partition.IID
+    if is_split and (train := run.data.dataset.train) is not None and source is train:
+        found["digests"]["'s split"] = digests.digest(train.groups)  # Batches lack text labels.
+    return found
 
 
 def _own_tests(run: Run) -> dict[str, digests.Description]:

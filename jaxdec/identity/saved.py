@@ -1,8 +1,8 @@
 """Keeps a run's identity in its workdir, and decides whether that run may be continued or returned.
 
 A stale result would go into a paper, and a false refusal would end an unattended job. So a finished
-run is returned only if it is known to be the same, and an unfinished one is refused only if its
-training or data are known to differ.
+run's training is reused only if it is known to be the same, and an unfinished one is refused only
+if its training is known to differ.
 """
 
 import dataclasses
@@ -10,11 +10,13 @@ import json
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
+from ml_collections import ConfigDict
+
 from jaxdec import storage
 from jaxdec.config.settings import Settings
 from jaxdec.distributed import job_file
 from jaxdec.errors import CheckpointError, ConfigError, first_few, print_warning
-from jaxdec.identity import record
+from jaxdec.identity import own_modules, record
 from jaxdec.identity.own_modules import Code
 from jaxdec.identity.record import Difference, Identity
 from jaxdec.migration import runs as migration
@@ -29,8 +31,7 @@ from jaxdec.workdir.checkpoint import is_saved
 FILE = "fingerprint.json"
 
 _SHOWN = 3  # The most differences that a message lists.
-_ENDS_RUN = ("training", "frozen", "test data")
-_CHANGES_SCORES = ("test data", "evaluation")
+_ENDS_RUN = ("training", "frozen")
 
 
 class _WorkdirCopies(Protocol):
@@ -41,33 +42,75 @@ class _WorkdirCopies(Protocol):
     def on_each_disk(self, f: Callable[[], Any], error: type[Exception]) -> Any: ...
 
 
-def check_finished(run: Run, folder: storage.Path, store: _WorkdirCopies) -> None:
-    """Checks that the finished run in `folder` is the result of `run`. All processes call this.
+class Finished(NamedTuple):
+    """The records of a finished run and of a call with the same training.
+
+    Attributes:
+      old: The saved record.
+      new: That of the call.
+      is_edited: The result of `is_edited`.
+      goes_on: Whether the call belongs to a job or a study that has to go on, and therefore accepts
+        what it cannot compare.
+    """
+
+    old: Identity
+    new: Identity
+    is_edited: bool
+    goes_on: bool
+
+    def of_scoring(self, old: Identity) -> list[Difference]:
+        """Returns how the call's scoring differs from that of a record."""
+        found = (x for x in record.differences(old, self.new) if x.part in record.SCORING)
+        return [x for x in found if x.is_known or x.is_seen or not self.goes_on]
+
+
+def check_finished(run: Run, folder: storage.Path, store: _WorkdirCopies) -> Finished | None:
+    """Checks that `folder` holds the finished training of `run`. All processes call this.
+
+    Returns:
+      The two records, or None if they are not compared.
 
     Raises:
-      ConfigError: It is not, or that cannot be known.
+      ConfigError: It holds other training, or that cannot be known.
       CheckpointError: fingerprint.json cannot be read.
     """
-    if not (run.settings.check_workdir and record.is_needed(run)):
-        return
+    if not run.settings.check_workdir:
+        return None
     saved, _ = _read(run, folder, store)
-    compare = _comparison(run, folder, saved, store)
+    edited = bool(store.on_each_disk(lambda: is_edited(run.config, folder) or None, ConfigError))
+    if not (saved or edited or record.is_needed(run)):
+        return None
+    compare = _comparison(run, folder, saved, store, is_finished=True)
 
-    def decide() -> None:
-        _, _, found = compare()
-        _refuse(folder, [x for x in found if x.is_known])
-        if found and not (run.is_ongoing or job_file.is_restart_of(saved.get("job"))):
+    def decide() -> tuple[dict[str, Any], dict[str, Any], bool]:
+        old, new, found = compare()
+        found = [x for x in found if x.part not in record.SCORING]
+        refuse(folder, [x for x in found if x.is_known])
+        if edited and not (old.own and old.reader and old.reader == new.reader):
+            found.append(Difference("training", "code (it was edited)", is_known=False))
+        is_ongoing = run.is_ongoing and not any(x.is_seen for x in found)
+        goes_on = (is_ongoing or job_file.is_restart_of(saved.get("job"))) and not edited
+        if found and not goes_on:
             raise ConfigError(
                 f"--workdir={folder} holds a finished run that may be another experiment; jaxdec "
-                f"cannot compare the {_listed(found)}; use another --workdir to train, and "
+                f"cannot compare the {listed(found)}; use another --workdir to train, and "
                 "jaxdec.load or config.check_workdir=False to get the saved result"
             )
         if found:
-            print_warning(
-                f"{folder} is reused, although jaxdec cannot compare the {_listed(found)}"
-            )
+            print_warning(f"{folder} is reused, although jaxdec cannot compare the {listed(found)}")
+        return vars(old), vars(new), goes_on
 
-    run.processes.on_first(decide, ConfigError)
+    old, new, goes_on = run.processes.on_first(decide, ConfigError)
+    return Finished(Identity.from_json(old), Identity.from_json(new), edited, goes_on)
+
+
+def is_edited(config: ConfigDict, folder: storage.Path) -> bool:
+    """Returns whether a workdir's run has another config file, or in a sweep other modules."""
+    saved = Identity.from_json(workdir.read_or_empty(folder / FILE))
+    is_of_sweep = saved.own is not None and (folder / own_modules.FILE).exists()
+    if is_of_sweep and saved.source.get(own_modules.USED) != Code().of_config(config):
+        return True
+    return workdir.has_other_source(folder, config)
 
 
 def check_unfinished(
@@ -79,31 +122,31 @@ def check_unfinished(
       The content for `write`, and whether the run now scores its models in another way.
 
     Raises:
-      ConfigError: The training or the data differ from those that wrote the checkpoints.
+      ConfigError: The training differs from the one that wrote the checkpoints.
       CheckpointError: fingerprint.json cannot be read.
     """
-    if not record.is_needed(run):
-        return None, False
     saved, has_checkpoint = _read(run, folder, store)
-    compare = _comparison(run, folder, saved if has_checkpoint else None, store)
+    is_compared = has_checkpoint and (saved or record.is_needed(run))
+    compare = _comparison(run, folder, saved if is_compared else None, store)
 
     def decide() -> tuple[str, bool]:
         old, new, found = compare()
         known = [x for x in found if x.is_known]
         if run.settings.check_workdir:
-            _refuse(folder, [x for x in known if x.part in _ENDS_RUN])
+            refuse(folder, [x for x in known if x.part in _ENDS_RUN])
             if known:
-                print_warning(f"{folder} continues from its checkpoint; changed: {_listed(known)}")
+                print_warning(f"{folder} continues from its checkpoint; changed: {listed(known)}")
             if unknown := [x for x in found if not x.is_known]:
                 print_warning(
-                    f"{folder} continues, although jaxdec cannot compare the {_listed(unknown)}"
+                    f"{folder} continues, although jaxdec cannot compare the {listed(unknown)}"
                 )
         if any(x.part in ("weights", "frozen") for x in known):
             new = new.with_weights_of(old)  # The checkpoint comes from those.
         is_linen = isinstance(run.program.model.adapter, LinenAdapter)
-        notes = {"labels": run.data.labels, "linen": is_linen, "job": job_file.attempt()}
+        labels = run.data.labels if record.is_needed(run) else ()
+        notes = {"labels": labels, "linen": is_linen, "job": job_file.attempt()}
         content = json.dumps(dataclasses.asdict(new) | notes)
-        return content, any(x.part in _CHANGES_SCORES for x in known)
+        return content, any(name.startswith("eval/") for x in known for name in x.curves)
 
     return run.processes.on_first(decide, ConfigError)
 
@@ -113,7 +156,7 @@ def check_graphs(settings: Settings, folder: storage.Path) -> None:
     old = Identity.from_json(workdir.read_or_empty(folder / FILE))
     if settings.check_workdir and old.code is not None:
         new = dataclasses.replace(old, nodes=settings.nodes, graphs=record.graphs_of(settings))
-        _refuse(folder, [x for x in record.differences(old, new) if x.is_known])
+        refuse(folder, [x for x in record.differences(old, new) if x.is_known])
 
 
 def write(folder: storage.Path, content: str | None) -> None:
@@ -123,14 +166,19 @@ def write(folder: storage.Path, content: str | None) -> None:
 
 
 def _comparison(
-    run: Run, folder: storage.Path, saved: dict[str, Any] | None, store: _WorkdirCopies
+    run: Run,
+    folder: storage.Path,
+    saved: dict[str, Any] | None,
+    store: _WorkdirCopies,
+    *,
+    is_finished: bool = False,
 ) -> Callable[[], tuple[Identity, Identity, list[Difference]]]:
     """Describes the run on all processes, and returns a function with which the first compares it.
 
     That function returns the saved record, the run's own, and their differences.
     """
     has_many_disks = run.processes.any(store.is_owner and not run.processes.is_first)
-    new = record.run_identity(run, Identity.from_json(saved or {}))
+    new = record.run_identity(run, Identity.from_json(saved or {}), is_finished=is_finished)
 
     def compare() -> tuple[Identity, Identity, list[Difference]]:
         if saved is None:
@@ -182,14 +230,16 @@ def _copy_in(folder: storage.Path) -> _WorkdirCopy:
     return _WorkdirCopy(text, is_saved(folder), newest)
 
 
-def _refuse(folder: storage.Path, changes: Sequence[Difference]) -> None:
+def refuse(folder: storage.Path, changes: Sequence[Difference]) -> None:
+    """Raises a `ConfigError` if there are any changes."""
     if changes:
         raise ConfigError(
-            f"--workdir={folder} holds another experiment; changed: {_listed(changes)}; use "
+            f"--workdir={folder} holds another experiment; changed: {listed(changes)}; use "
             f"another --workdir, which can start from config.restore={folder}, or jaxdec.load to "
             "read the saved run, or config.check_workdir=False to use it despite these changes"
         )
 
 
-def _listed(differences: Sequence[Difference]) -> str:
+def listed(differences: Sequence[Difference]) -> str:
+    """Returns the first differences as text."""
     return first_few([x.text for x in differences], _SHOWN)

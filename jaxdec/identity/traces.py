@@ -1,6 +1,7 @@
 """Traces a run's loss and optimizers to describe them. Nothing is compiled or run.
 
-The descriptions depend neither on the seed and the weights, nor on the nodes and devices.
+The descriptions depend neither on the seed and the weights, nor on passes and devices. Code is
+traced on the graph `on`. Without one, a stand-in serves, which stays the same if a run is resized.
 """
 
 import dataclasses
@@ -14,6 +15,8 @@ import numpy as np
 from jaxdec import topology
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import keywords
+from jaxdec.config.settings import Settings
+from jaxdec.data import digests
 from jaxdec.data.dataset import abstract_batch
 from jaxdec.data.normalize import columns
 from jaxdec.gossip import Gossip
@@ -24,16 +27,30 @@ from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.program import Program
 from jaxdec.run.tasks.assignments import StateWithAssignments, no_changes
 from jaxdec.run.tasks.objective import WEIGHT, Objective
+from jaxdec.topology import Topology, functions
 from jaxdec.workdir.state import NODE
 
 LOSS = "loss or model"
 Shapes = Mapping[str, list[int]]  # The shape of each column of a batch.
 Memo = dict[Any, Any]
 
-_NODES = 4
+_NODES, _ROUNDS = 4, 32  # The size of the stand-in, and the most distinct rounds that are traced.
 
 
-def describe_training(program: Program, shapes: Shapes | None, memo: Memo) -> list[Description]:
+def own_graph(settings: Settings) -> Topology:
+    """Returns a run's graph, without what its placement does to it."""
+    graph = dataclasses.replace(settings.topology, outer=None, local=1)
+    if settings.graphs is not None:  # Only a mesh has them in its topology.
+        return functions.stand_in(graph.n, column_stochastic=graph.column_stochastic)
+    if len(graph.distinct_phases) <= _ROUNDS:
+        return graph
+    means = graph.means.intersection(range(_ROUNDS))
+    return dataclasses.replace(graph, rounds=graph.rounds[:_ROUNDS], means=means)
+
+
+def describe_training(
+    program: Program, shapes: Shapes | None, memo: Memo, on: Topology | None = None
+) -> list[Description]:
     """Describes what a batch does to the model, and the metrics that it reports.
 
     The batch gets the given `shapes` if the loss accepts them, and each description has those that
@@ -57,12 +74,12 @@ def describe_training(program: Program, shapes: Shapes | None, memo: Memo) -> li
         return [dict(enumerate(trained)), metrics]
 
     own = memo.setdefault(("training", takes_value), {})
-    found = _describe_loss(results, program, program.batches[0], shapes, own)
+    found = _describe_loss(results, program, program.batches[0], shapes, own, on)
     return [found[0], found[-1]]
 
 
 def describe_evaluation(
-    program: Program, test: Any, shapes: Shapes | None, memo: Memo
+    program: Program, test: Any, shapes: Shapes | None, memo: Memo, on: Topology | None
 ) -> Description:
     """Like `describe_training`, for the metrics of a test set, or with None of a training batch."""
     batch = program.batches[0]
@@ -75,7 +92,7 @@ def describe_evaluation(
     def metrics(*arguments: Any) -> Any:
         return [_without_shared_trace(program)(*arguments, train=False)[1]]
 
-    return _describe_loss(metrics, program, batch, shapes, memo.setdefault("evaluation", {}))[0]
+    return _describe_loss(metrics, program, batch, shapes, memo.setdefault("evaluation", {}), on)[0]
 
 
 def _without_shared_trace(program: Program) -> Objective:
@@ -84,10 +101,19 @@ def _without_shared_trace(program: Program) -> Objective:
 
 
 def _describe_loss(
-    f: Callable[..., Any], program: Program, batch: PyTree, shapes: Shapes | None, memo: Memo
+    f: Callable[..., Any],
+    program: Program,
+    batch: PyTree,
+    shapes: Shapes | None,
+    memo: Memo,
+    on: Topology | None,
 ) -> list[Description]:
-    """Describes each dict of results that `f(params, state, frozen, batch, key)` returns."""
+    """Describes each dict of results that `f(params, state, frozen, batch, key)` returns.
+
+    The last dict holds metrics, and the entry "each" of its description has one for each.
+    """
     model, own = program.model, columns(_abstract(batch))
+    nodes = on.n if on and program.objective.spans_nodes else _NODES
 
     def at_step(params: PyTree, state: PyTree, frozen: PyTree, step: Any, *others: Any) -> Any:
         key, batch = others
@@ -97,14 +123,17 @@ def _describe_loss(
         leaves = [jax.ShapeDtypeStruct(shapes[name], x.dtype) for name, x in own.items()]
         inputs = *_step_and_key(), jax.tree.unflatten(jax.tree.structure(batch), leaves)
         arrays, graph = _abstract((model.params, model.statistics, model.frozen)), ValueGraph()
-        trace = jax.make_jaxpr(at_step, axis_env=[("node", _NODES)], return_shape=True)
+        trace = jax.make_jaxpr(at_step, axis_env=[("node", nodes)], return_shape=True)
         jaxpr, results = trace(*arrays, *inputs)
         results = jax.tree.unflatten(jax.tree.structure(results), graph.add(jaxpr))
-        return [graph.describe([*x.values()], [*x]) | {"inputs": shapes} for x in results]
+        found = [graph.describe([*x.values()], [*x]) | {"inputs": shapes} for x in results]
+        weight = [x for name, x in results[-1].items() if name == WEIGHT]
+        found[-1]["each"] = {name: graph.describe([x, *weight]) for name, x in results[-1].items()}
+        return found
 
     usual = {name: list(x.shape) for name, x in own.items()}
     for tried in [shapes, usual] if shapes and shapes.keys() == own.keys() else [usual]:
-        key = repr((tried, [x.dtype for x in own.values()]))
+        key = repr((nodes, tried, [x.dtype for x in own.values()]))
         try:
             return memo.get(key) or memo.setdefault(key, describe(tried))
         except Exception as error:  # Correct code may need the run's own batch size or mesh.
@@ -118,10 +147,25 @@ def describe_initializer(initialize: Callable[[], PyTree]) -> Description:
     return _attempt(lambda: graph.describe(graph.add(jax.make_jaxpr(initialize)())))
 
 
-def describe_optimizers(program: Program) -> dict[str, Description]:
-    """Describes each of the user's optimizers, with its initial state and its whole schedule."""
-    params = _abstract(program.model.params)
-    return {name: _describe_optimizer(x, params) for name, x in optimizers(program).items()}
+def describe_optimizers(
+    program: Program, on: Topology | None = None, memo: Memo | None = None
+) -> dict[str, Description]:
+    """Describes each of the user's optimizers, with its initial state and its whole schedule.
+
+    Only a function of a `Gossip` can see the nodes. `memo` keeps the others for the next call.
+    """
+    params, settings, found = _abstract(program.model.params), program.settings, {}
+    memo = {} if memo is None else memo
+    for name, algorithm in optimizers(program).items():
+        is_outer = name != "optimizer"
+        if on is None or not (settings.outer if is_outer else settings.algorithm).is_method:
+            found[name] = memo.get(name) or memo.setdefault(name, _on_stand_in(algorithm, params))
+            continue
+        graph = on if is_outer or settings.sync is None else topology.isolated(1)
+        links = [x.source for phase in graph.distinct_phases for x in graph.rounds[phase]]
+        inputs = digests.digest(np.array(links, int))
+        found[name] = _on_graph(algorithm, params, graph, on.n) | {"inputs": inputs}
+    return found
 
 
 def optimizers(program: Program) -> dict[str, Algorithm]:
@@ -145,23 +189,23 @@ def optimizers(program: Program) -> dict[str, Algorithm]:
     return found
 
 
-def _describe_optimizer(algorithm: Algorithm, params: PyTree) -> Description:
+def _on_stand_in(algorithm: Algorithm, params: PyTree) -> Description:
     """Describes an optimizer on the first graph that it accepts."""
     own = algorithm.settings.topology
     for graph in _small_graphs():
-        if "operations" in (found := _on_graph(algorithm, params, graph)):
+        if "operations" in (found := _on_graph(algorithm, params, graph, graph.n)):
             return found
-    return _on_graph(algorithm, params, own) | {"inputs": own.n}
+    return _on_graph(algorithm, params, own, own.n) | {"inputs": own.n}
 
 
-def _small_graphs() -> Iterator[topology.Topology]:
+def _small_graphs() -> Iterator[Topology]:
     """Yields fixed graphs, because the run's own changes when it is resized."""
     yield from (make(_NODES) for make in (topology.ring, topology.complete, topology.chain))
     yield topology.with_mean(topology.ring(_NODES), 2)
 
 
-def _on_graph(algorithm: Algorithm, params: PyTree, on: topology.Topology) -> Description:
-    settings, axes = dataclasses.replace(algorithm.settings, topology=on), [("node", on.n)]
+def _on_graph(algorithm: Algorithm, params: PyTree, on: Topology, nodes: int) -> Description:
+    settings, axes = dataclasses.replace(algorithm.settings, topology=on), [("node", nodes)]
 
     def describe(*, is_static: bool) -> Description:
         tx, graph, updates = algorithm(Gossip(on)), ValueGraph(), {}

@@ -99,6 +99,12 @@ class DataOrder:
         """Returns the index of the batch that follows `step` steps."""
         return ranges.original(step + self._first.skipped, self._first.gaps)
 
+    def skip_used(self) -> None:
+        """Reads the used batches of iterators, which gives them their `latest` ones."""
+        used = self.index(self._start - 1) + 1
+        for each in self._run_data.streams():
+            list(each.after(used, used, each.rows))
+
     def batches(self) -> Iterator[data.Batch]:
         """Yields the batches of the remaining steps."""
         step, steps = self._start, self._run_data.settings.steps

@@ -17,13 +17,16 @@ from jaxdec.console import is_silenced, screen
 from jaxdec.errors import ConfigError, warn, warn_on_failure
 from jaxdec.loop import (
     divergence,
+    earlier_history,
     idle_devices,
     introduction,
     messages,
+    rescoring,
     tuning_checks,
 )
 from jaxdec.loop.data_order import DataOrder
-from jaxdec.loop.reporting import wandb_board
+from jaxdec.loop.reporting import callback_record, wandb_board
+from jaxdec.loop.reporting.callback_record import CallbackRecord
 from jaxdec.loop.reporting.callback_runner import CallbackRunner
 from jaxdec.loop.reporting.metrics import (
     BEST_SCORES,
@@ -87,17 +90,26 @@ def start_run(
         store.open(introduce) as is_finished,
     ):
         if is_finished:
-            message = f"the run in {store.folder} has already finished; nothing to do"
-            console.print(message, soft_wrap=True)
+            plan, message = store.rescoring, f"the run in {store.folder} has already finished"
+            action = f"scoring it again; changed: {plan.reasons}" if plan else "nothing to do"
+            console.print(f"{message}; {action}", soft_wrap=True, markup=False)
+            if plan is not None:
+                rescoring.score_again(store, plan)
+                if store.folder is not None and store.is_owner:
+                    _plot(store.run, store.folder, store.records)
             yield None
             return
         introduce()
-        with _context(store, console) as context, device_memory.explaining_step(store.run.program):
+        record = None if store.folder is None else CallbackRecord(store.run)
+        with (
+            _context(store, console, record) as context,
+            device_memory.explaining_step(store.run.program),
+        ):
             yield context
         store.records = context.log.history
         store.kept = None if context.callbacks is None else context.callbacks.best
         if store.measured is not None:
-            _finish(store, store.measured | _best_scores(store, context), context.log)
+            _finish(store, store.measured | _best_scores(store, context), context.log, record)
 
 
 def _best_scores(store: Store, context: RunContext) -> dict[str, Any]:
@@ -231,7 +243,7 @@ def _hierarchy_note(program: Program) -> str | None:
 
 
 @contextlib.contextmanager
-def _context(store: Store, console: Console) -> Iterator[RunContext]:
+def _context(store: Store, console: Console, record: CallbackRecord | None) -> Iterator[RunContext]:
     """Finds the run's starting state, and opens its logs and checkpoints."""
     run, folder, settings = store.run, store.folder, store.run.settings
     note = functools.partial(console.print, soft_wrap=True)
@@ -268,8 +280,17 @@ def _context(store: Store, console: Console) -> Iterator[RunContext]:
         if folder is not None:
             log.history = store.agreed(log.history)
             store.rewind_best(folder, _rewind(log, start, settings))
+        earlier = callback_record.read(folder) if folder is not None and log.history else {}
+        # Peers take the history from their hub.
+        if store.source is not None and not (log.history or settings.traits.uses_hub):
+            records, earlier = earlier_history.inherited(run, store.source.folder, start)
+            log.inherit(records)
+        if record is not None and "callbacks" in earlier:
+            record.resume(earlier)
         if callbacks := run.task.callbacks:
-            runner = CallbackRunner(callbacks, run.evaluator, folder, log, checkpoints.steps)
+            runner = CallbackRunner(
+                callbacks, run.evaluator, folder, log, checkpoints.steps, record
+            )
             with device_memory.explaining_evaluation(run.evaluator):
                 if store.source is not None:
                     runner.inherit_best(store.source.folder, start, store.read_best)
@@ -327,7 +348,9 @@ def _rewind(log: RunLog, step: int, settings: Settings) -> int:
     return step - 1
 
 
-def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
+def _finish(
+    store: Store, measured: dict[str, Any], log: RunLog, record: CallbackRecord | None
+) -> None:
     """Sets the store's summary, and writes it and the plots to the workdir."""
     run, folder, settings = store.run, store.folder, store.run.settings
     is_looped = "execution" in measured and measured["execution"]["steps"] == "loop"
@@ -353,16 +376,22 @@ def _finish(store: Store, measured: dict[str, Any], log: RunLog) -> None:
         store.summary.setdefault(name, values[max(values)])
     if store.summary["steps"] < settings.steps and run.processes.is_first:
         _warn_if_never_exchanged(settings, store.summary["steps"])
-    if folder is not None and not log.quiet:
+    if folder is not None and record is not None and not log.quiet:
         best.finish(folder)
-        messages.save(run.program, folder)
+        record.settle()
+        record.save(folder)
+        messages.save(run, folder)
         workdir.write_json(folder / "summary.json", with_null(store.summary))
-        if not run.draws_plots:
-            return
-        with warn_on_failure("plotting"):  # Even the import fails if $MPLBACKEND is unknown.
-            from jaxdec.loop.reporting import plots
+        _plot(run, folder, log.history)
 
-            plots.save_run(folder / "plots", settings.graphs or run.program.topology, log.history)
+
+def _plot(run: Run, folder: storage.Path, records: list[dict[str, Any]]) -> None:
+    if not run.draws_plots:
+        return
+    with warn_on_failure("plotting"):  # Even the import fails if $MPLBACKEND is unknown.
+        from jaxdec.loop.reporting import plots
+
+        plots.save_run(folder / "plots", run.settings.graphs or run.program.topology, records)
 
 
 def _execution_mode(run: Run) -> str:

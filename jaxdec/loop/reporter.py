@@ -254,12 +254,8 @@ class Reporter:
             or not due(self._run.settings, self.step).evaluates
         ):
             return
-        run_data = self._run.data
-        if self._run.program.recalibrate_batches and (streams := run_data.streams()):
-            # Skipping the used batches gives the iterators their `latest` ones.
-            used = DataOrder(run_data, self.step, context.position).index(self.step - 1) + 1
-            for each in streams:
-                list(each.after(used, used, each.rows))
+        if self._run.program.recalibrate_batches:
+            DataOrder(self._run.data, self.step, context.position).skip_used()
         if self._run.processes.any(not context.log.has_evaluation(self.step)):
             self.evaluate(self.step, context.state, sent)
         self.run_callbacks(self.step, context.state)

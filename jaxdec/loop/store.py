@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from jaxdec import storage
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
 from jaxdec.identity import saved as fingerprint
-from jaxdec.loop import data_order, model_checks, tuning_checks
+from jaxdec.loop import data_order, model_checks, scoring_changes, tuning_checks
 from jaxdec.loop.reporting import scoring
 from jaxdec.loop.reporting.metrics import read_records
 from jaxdec.loop.results.collect import collect_result
@@ -60,6 +60,7 @@ class Store:
       kept: The model that a callback such as `KeepBest` selected, if there is no workdir.
       measured: The figures that the training loop returned. Setting them finishes the run.
       summary: The summary, which is empty until the run has finished.
+      rescoring: How to score the run again, if `open` finds it finished with another scoring.
     """
 
     run: Run
@@ -70,6 +71,7 @@ class Store:
     kept: best.Best | None = None
     measured: dict[str, Any] | None = None
     summary: dict[str, Any]
+    rescoring: scoring_changes.Plan | None = None
     _saved_config: dict[str, Any]  # Some fields of the run whose checkpoint this one starts from.
 
     def __init__(self, run: Run, folder: storage.Path | None):
@@ -101,13 +103,13 @@ class Store:
         if folder is None:
             yield False
             return
-        if self._read_finished(folder):
+        if self.read_finished(folder) and self.rescoring is None:
             yield True
             return
         config = self.run.config  # A peer has only now chosen its automatic local steps.
         self.on_each_disk(lambda: _make(folder), ConfigError)
         with lock.locked(folder, self.on_each_disk) as has_waited:
-            if self._read_finished(folder):  # Another job may have finished it meanwhile.
+            if self.read_finished(folder):  # Another job may have finished it meanwhile.
                 yield True
                 return
             if has_waited:
@@ -129,12 +131,13 @@ class Store:
             self.run = self._with_frozen(folder)
             yield False
 
-    def _read_finished(self, folder: storage.Path) -> bool:
+    def read_finished(self, folder: storage.Path) -> bool:
         """Returns whether the run has finished. If so, it checks the run and reads its results."""
         if (summary := self._finished_summary(folder)) is None:
             return False
         self._check_rules(folder, finished=True)
-        fingerprint.check_finished(self.run, folder, self)
+        if compared := fingerprint.check_finished(self.run, folder, self):
+            self.rescoring = scoring_changes.plan(self.run, folder, compared, self.on_each_disk)
         self.run, self.summary = self._with_frozen(folder), summary
         self.records = self.agreed(read_records(folder))
         return True
@@ -179,6 +182,23 @@ class Store:
         if self.folder is not None:
             self.checkpoints = self._writer(self.folder, step, is_saved=resumed is not None)
         return start
+
+    def final_state(self) -> StartingPoint:
+        """Like `start`, for the last checkpoint of a run that has finished."""
+        saved, step, settings = self._newest(), self.summary["steps"], self.run.settings
+        nodes = 1 if settings.traits.uses_hub else settings.nodes
+        if saved is None or (saved.step, saved.nodes) != (step, nodes):
+            found = "none" if saved is None else f"one of {saved.nodes} nodes at step {saved.step}"
+            raise ConfigError(
+                f"--workdir={self.folder} needs a checkpoint of {nodes} nodes at step {step} to be "
+                f"scored again, but has {found}; set config.nodes to that of the run, use another "
+                "--workdir, or set config.check_workdir=False to get the former scores"
+            )
+        saved.verify()  # An earlier checkpoint is no substitute.
+        self._saved_config = {x: self.run.config[x] for x in ("batch_size", "skip_batches")}
+        start = self.start(lambda _: None)
+        with self.checkpoints:
+            return start
 
     def _start_from(self, saved: Saved, state: TrainState, window: Window) -> StartingPoint:
         sent, revision = (saved.log().get(name) for name in ("bytes_sent", loss_weights.REVISION))
@@ -283,8 +303,9 @@ class Store:
 
     def _finished_summary(self, folder: storage.Path) -> dict[str, Any] | None:
         """Checks the workdir, and returns its summary if the run has finished."""
-        config = self.run.config
-        return self.on_each_disk(lambda: workdir.finished_summary(folder, config), ConfigError)
+        config = self.run.config  # The fingerprint tells whether an edit has changed the training.
+        read = functools.partial(workdir.finished_summary, may_edit=config.check_workdir)
+        return self.on_each_disk(lambda: read(folder, config), ConfigError)
 
     def _check_rules(self, folder: storage.Path, *, finished: bool) -> None:
         check = functools.partial(migration.check_rules, self.run, folder, finished=finished)
@@ -303,6 +324,7 @@ class Store:
             has_other_rules = corrections.note(corrected, folder)
             scoring.mark(self.run, folder, scoring_changed=has_other_scores or has_other_rules)
             fingerprint.write(folder, content)
+            (folder / scoring_changes.FIRST).unlink(missing_ok=True)  # The run trains on.
 
         self.on_each_disk(update, CheckpointError)
 

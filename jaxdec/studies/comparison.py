@@ -80,8 +80,10 @@ class Comparison:
         x: str | None = None,
         y: str | None = None,
         *,
-        link: str | None = None,
+        link: str | Sequence[str] | None = None,
         compute_seconds: float | None = None,
+        yscale: str | None = None,
+        ylim: tuple[float | None, float | None] | None = None,
     ) -> "figure.Figure":
         """Plots each variant's mean over seeds, with a band of one standard error.
 
@@ -97,22 +99,27 @@ class Comparison:
           y: The metric, such as "eval/accuracy" of the mean model, or "eval/accuracy_node_mean" of
             the nodes' own models. Defaults to the test loss, or to the training loss if there is no
             test set.
-          link: The rate of each host's network link, such as "1Gbit/s", for `x="seconds"`.
+          link: The rate of each host's network link, such as "1Gbit/s", for `x="seconds"`. Each
+            rate of a list, or of a string with commas, gets its own panels.
           compute_seconds: The time of one node's step without communication, for `x="seconds"`.
             Give it for the first variant. For the others, it is scaled by their batch size per
             node. By default, it is estimated from the variant that trained fastest per example.
+          yscale: "log" or "linear". By default, a loss that spans a wide range gets a log axis.
+          ylim: The lower and the upper limit of the vertical axis. Either may be None.
 
         Returns:
           A Matplotlib figure.
 
         Raises:
-          ConfigError: `x` or `y` is unknown, or `x="seconds"` lacks a valid `link`.
+          ConfigError: An argument is invalid, or `x="seconds"` lacks a `link`.
         """
         y = self._y(y)
         if field := self._field(x):
-            return figures.finals(self.rows, field, y, self._title(y))
-        axis, xlabel = self._axis(x := self._x(x), link, compute_seconds)
-        return figures.curves(self.rows, x, y, axis, (xlabel, self._title(y)))
+            drawn = figures.finals(self.rows, field, y, self._title(y))
+        else:
+            axes, xlabel = self._axes(x := self._x(x), link, compute_seconds)
+            drawn = figures.curves(self.rows, x, y, axes, (xlabel, self._title(y)))
+        return figures.set_y_axis(drawn, yscale, ylim)
 
     def save(
         self,
@@ -121,8 +128,10 @@ class Comparison:
         y: str | None = None,
         *,
         reach: float | str | None = None,
-        link: str | None = None,
+        link: str | Sequence[str] | None = None,
         compute_seconds: float | None = None,
+        yscale: str | None = None,
+        ylim: tuple[float | None, float | None] | None = None,
     ) -> None:
         """Writes a table or a figure, in the format of the path's suffix.
 
@@ -133,8 +142,10 @@ class Comparison:
           y: As for `plot`.
           reach: Adds the cost until the first evaluation at which `y` is this good. If `y` is
             neither a loss nor an accuracy, give the direction, as in ">=27".
-          link: As for `plot`.
+          link: As for `plot`. In a table, each rate gets its own column of seconds.
           compute_seconds: As for `plot`.
+          yscale: As for `plot`.
+          ylim: As for `plot`.
 
         Raises:
           ConfigError: The suffix or another argument is invalid.
@@ -144,7 +155,8 @@ class Comparison:
         time: Any = {"link": link, "compute_seconds": compute_seconds}
         if suffix in FIGURES:
             with matplotlib.rc_context({"pdf.fonttype": 42}):  # Publishers refuse Type 3 fonts.
-                self.plot(x, y, **time).savefig(file, format=suffix[1:], dpi=200)
+                drawn = self.plot(x, y, yscale=yscale, ylim=ylim, **time)
+                drawn.savefig(file, format=suffix[1:], dpi=200)
             return
         if suffix == ".csv":
             text = self._csv(self._x(x), **time)
@@ -177,13 +189,14 @@ class Comparison:
         for metric in [name for name in self._columns if has_all_metrics and name != y]:
             shown.append(quantities.scores(self.rows, metric, self._title(metric), None)[0])
         if reach is not None:
-            shown.append(quantities.costs(self.rows, y, reach, x, self._axis(x, **time)[0]))
+            for link, axis in self._axes(x, **time)[0].items():
+                shown.append(quantities.costs(self.rows, y, reach, _unit(x, link), axis))
         return quantities.table(self.rows, shown, is_validation=self._is_validation)
 
     def _csv(self, x: str, **time: Any) -> str:
         names = {id(run): name for name, runs in self.outcomes.items() for run in runs}
         lines, of_nodes = [], dict[str, Any]()
-        axis, methods = self._axis(x, **time)[0], TableLayout(self.rows).method
+        axes, methods = self._axes(x, **time)[0], TableLayout(self.rows).method
         for label, runs in self.runs.items():
             for run in runs:
                 name = names.get(id(run), label)
@@ -193,7 +206,7 @@ class Comparison:
                 steps = sorted({t for k in history if _is_evaluated(k) for t in history[k]})
                 has_x = x != "steps" and (x != "seconds" or id(run) in names or run.is_clocked)
                 for step in steps:
-                    at = {x: axis(name, run, [step])[0]} if has_x else {}
+                    at = {_unit(x, k): f(name, run, [step])[0] for k, f in axes.items() if has_x}
                     values = {k: each[step] for k, each in history.items() if step in each}
                     of_nodes |= (scores := _scores_of_nodes(run, step))
                     lines.append(line | {"step": step} | at | values | scores)
@@ -229,8 +242,21 @@ class Comparison:
         _check_choice("y", y, self._metrics or [y])
         return y
 
+    def _axes(
+        self, x: str, link: str | Sequence[str] | None = None, compute_seconds: float | None = None
+    ) -> tuple[dict[str, quantities.Axis], str]:
+        """Returns `_axis` for each of several rates, or else under the key "", and their label."""
+        listed = link if isinstance(link, list | tuple) else [link] * (link is not None)
+        links = list(dict.fromkeys(y.strip() for each in listed for y in str(each).split(",")))
+        if x != "seconds" or len(links) < 2:
+            axis, label = self._axis(x, next(iter(links), None), compute_seconds)
+            return {"": axis}, label
+        found = {each: self._axis(x, each, compute_seconds) for each in links}
+        label = found[links[0]][1].replace(f" at {links[0]}", "")
+        return {each: axis for each, (axis, _) in found.items()}, label
+
     def _axis(
-        self, x: str, link: str | None = None, compute_seconds: float | None = None
+        self, x: str, link: str | None, compute_seconds: float | None
     ) -> tuple[quantities.Axis, str]:
         """Returns a function for the positions of a run's steps, and the axis's label."""
         if x == "bytes":
@@ -300,6 +326,10 @@ def _check_choice(field: str, value: str, choices: Sequence[str]) -> None:
         raise errors.ConfigError(
             f"{field}={value!r} cannot be shown; {errors.suggestion(value, choices)}"
         )
+
+
+def _unit(x: str, link: str) -> str:
+    return f"{x} at {link}" if link else x
 
 
 def _is_evaluated(metric: str) -> bool:

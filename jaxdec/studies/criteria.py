@@ -9,7 +9,7 @@ from ml_collections import ConfigDict
 from jaxdec import errors
 from jaxdec.config import factories, used_code
 from jaxdec.config.task import VALIDATION
-from jaxdec.loop.reporting.metrics import OF_NODES
+from jaxdec.loop.curves import measure
 from jaxdec.studies.outcome import Outcome
 
 _PREFIX = f"eval/{VALIDATION}/"
@@ -21,11 +21,6 @@ class Criterion(NamedTuple):
 
     metric: str
     sign: int = 1
-
-
-def measure(metric: str) -> str:
-    """Returns the name of a metric without the suffix for the nodes' models."""
-    return re.sub(f"({'|'.join(OF_NODES)})$", "", metric)
 
 
 def usual_sign(metric: str) -> int | None:

@@ -9,9 +9,8 @@ from typing import Any
 
 from ml_collections import ConfigDict
 
-from jaxdec.config import syntax, task
+from jaxdec.config import syntax, task, user_modules
 from jaxdec.config.completion import complete_config
-from jaxdec.identity import own_modules
 from jaxdec.identity.own_modules import Code
 from jaxdec.migration import digests as migration
 
@@ -45,7 +44,7 @@ class Notes:
         """Describes the files of the runs, each as it was when it was first seen."""
         found: Files = {
             task.absolute(path): {"digest": _digest(source), "is_hidden": True}
-            for _, path, source in own_modules.loaded_modules()
+            for _, path, source in user_modules.loaded_modules()
             if task.absolute(path) not in self._files
         }
         for name, (path, source) in self._code.found.items():

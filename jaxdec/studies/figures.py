@@ -1,5 +1,6 @@
 """Draws the figures of a comparison, with a panel per condition."""
 
+import itertools
 import math
 import textwrap
 from collections.abc import Mapping, Sequence
@@ -10,6 +11,7 @@ from matplotlib import ticker
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from jaxdec.errors import ConfigError
 from jaxdec.loop.reporting import plots
 from jaxdec.studies import conditions
 from jaxdec.studies.layout import TableLayout
@@ -17,14 +19,21 @@ from jaxdec.studies.outcome import mean_and_error, status, usable
 from jaxdec.studies.quantities import Axis, Rows
 
 WIDTH = 5.5  # inches
+SCALES = ("linear", "log")
 _UNITS = {"bytes": "B", "tokens": "", "examples": ""}  # These axes count in k, M and G.
 
 
-def curves(rows: Rows, x: str, y: str, axis: Axis, labels: tuple[str, str]) -> Figure:
-    """Draws each row's metric `y` during training. `labels` are those of the two axes."""
+def curves(
+    rows: Rows, x: str, y: str, by_link: Mapping[str, Axis], labels: tuple[str, str]
+) -> Figure:
+    """Draws each row's metric `y` during training. `labels` are those of the two axes.
+
+    `by_link` has the horizontal axis for each network rate that gets panels, or only one for "".
+    """
     layout = TableLayout(rows)
-    figure = _panels(layout)
-    for axes, column in zip(figure.axes, layout.columns, strict=True):
+    figure = _panels(layout, list(by_link))
+    panels = itertools.product(by_link.values(), layout.columns)
+    for axes, (axis, column) in zip(figure.axes, panels, strict=True):
         for method, (name, *_) in column.items():
             runs = usable(rows[name].runs)
             each = [run.history.get(y, {}) for run in runs] or [{}]
@@ -90,16 +99,41 @@ def _is_geometric(values: Sequence[float]) -> bool:
     return bool(logarithmic.min() / logarithmic.sum() > linear.min() / linear.sum())
 
 
-def _panels(layout: TableLayout) -> Figure:
-    count = len(layout.columns)
+def set_y_axis(figure: Figure, scale: str | None, limits: Sequence[float | None] | None) -> Figure:
+    """Gives all panels the `yscale` and `ylim` of `Comparison.plot`."""
+    if scale not in (None, *SCALES):
+        raise ConfigError(f"yscale={scale!r} is unknown; use 'linear' or 'log'")
+    axes = figure.axes[0]  # The others share its axis.
+    is_log = (scale or axes.get_yscale()) == "log"
+    given = [x for x in limits or () if x is not None]
+    if limits is not None and not (
+        len(limits) == 2 and np.isfinite(given).all() and (np.diff(given) > 0).all()
+    ):
+        raise ConfigError(f"ylim={limits} must be a lower and a higher number; one may be left out")
+    if scale == "log" and min(given, default=1) <= 0:
+        raise ConfigError(f"ylim={limits} must be positive, because yscale='log'")
+    lines = (line.get_ydata() for each in figure.axes for line in each.lines)
+    if scale == "log" and not any((np.asarray(x, float) > 0).any() for x in lines):
+        raise ConfigError("yscale='log' needs a metric with positive values; use yscale='linear'")
+    if is_log and min(given, default=1) <= 0:
+        scale = "linear"
+    if scale not in (None, axes.get_yscale()):
+        axes.set_yscale(scale)
+    if limits is not None:
+        axes.set_ylim(*limits)
+    return figure
+
+
+def _panels(layout: TableLayout, links: Sequence[str] = ("",)) -> Figure:
+    count = len(layout.columns) * len(links)
     across = 2 if count == 4 else min(count, 3)
     down = math.ceil(count / across)
     height = 3.2 if count == 1 else 1 + 1.6 * down
     figure = plots.NotebookFigure(figsize=(WIDTH, height), layout="constrained")
-    for i, values in enumerate(layout.values):
+    for i, (link, values) in enumerate(itertools.product(links, layout.values)):
         axes = figure.add_subplot(down, across, i + 1, sharey=figure.axes[0] if i else None)
-        if layout.fields:
-            title = conditions.row_name("", dict(zip(layout.fields, values, strict=True)))
+        if layout.fields or link:
+            title = conditions.row_name(link, dict(zip(layout.fields, values, strict=True)))
             text = textwrap.fill(title.removeprefix(", "), 66 // across)
             axes.set_title(text, fontsize=9, **plots.AS_TEXT)
             axes.tick_params(labelsize=8, labelleft=i % across == 0)

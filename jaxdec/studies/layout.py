@@ -2,6 +2,7 @@
 
 import collections
 from collections.abc import Collection, Mapping
+from typing import Any
 
 from jaxdec.studies.conditions import CONDITION, format_value, short
 from jaxdec.studies.tuning import MethodResult
@@ -11,7 +12,7 @@ class TableLayout:
     """The place of each row in a table or a figure.
 
     A condition that several methods vary gets columns or panels. One that only one method varies
-    becomes part of that method's name.
+    becomes part of that method's name. A method that lacks the field is in all of its columns.
 
     Args:
       rows: The rows by their names.
@@ -34,16 +35,28 @@ class TableLayout:
         self.fields = [x for x in shared if x not in without]
         self.method = {name: row.name([*self.fields, *without]) for name, row in rows.items()}
         self.methods = list(dict.fromkeys(self.method.values()))
-        columns: dict[str, dict[str, list[str]]] = {}
-        self.values: list[list[str]] = []
-        for name, row in rows.items():
-            values = [row.settings.get(x) for x in self.fields]
-            if repr(values) not in columns:
-                self.values.append([format_value(x) for x in values])
-            columns.setdefault(repr(values), {}).setdefault(self.method[name], []).append(name)
-        self.columns = list(columns.values())
+        placed = {name: self._values(row) for name, row in rows.items()}
+        # A row that has all fields makes a column, and another one only if it fits none.
+        keys: list[dict[str, Any]] = []
+        for own in sorted(placed.values(), key=len, reverse=True):
+            keys += [own] * (not any(_fits(own, key) for key in keys))
+        self.values = [[format_value(key.get(x)) for x in self.fields] for key in keys]
+        self.columns: list[dict[str, list[str]]] = [{} for _ in keys]
+        for name, own in placed.items():
+            for key, column in zip(keys, self.columns, strict=True):
+                if _fits(own, key):
+                    column.setdefault(self.method[name], []).append(name)
+
+    def _values(self, row: MethodResult) -> dict[str, Any]:
+        """Returns a row's values of those `fields` that it has."""
+        has = (x for x in self.fields if x in row.condition or row.settings.get(x) is not None)
+        return {field: row.settings.get(field) for field in has}
 
     @property
     def title(self) -> str:
         """The names of `fields`."""
         return ", ".join(map(short, self.fields))
+
+
+def _fits(values: Mapping[str, Any], column: Mapping[str, Any]) -> bool:
+    return all(x in column and repr(column[x]) == repr(values[x]) for x in values)

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxdec.identity import own_modules
+from jaxdec.config import user_modules
 from jaxdec.xla import internals
 
 # A setting is fewer than DEPTH references away from a module, in collections of at most SIZE items.
@@ -25,7 +25,7 @@ def snapshot(builder: Any) -> list[Any]:
 def variables(builder: Any) -> list[Any]:
     """Returns a value that changes with the variables, and with those that `builder` has."""
     found, level = list[Any](), [builder]
-    for module in ["__main__", *(name for name, _, _ in own_modules.loaded_modules())]:
+    for module in ["__main__", *(name for name, _, _ in user_modules.loaded_modules())]:
         level += [x for name, x in vars(sys.modules[module]).items() if not name.startswith("__")]
     for _ in range(DEPTH):
         found += map(_value, level)

@@ -1,14 +1,14 @@
 """The metrics of the runs in a comparison, and their statistics over seeds."""
 
 import dataclasses
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from ml_collections import ConfigDict
 
 from jaxdec.errors import ConfigError
-from jaxdec.loop.reporting.metrics import with_nan
+from jaxdec.loop.reporting.metrics import comparable, history_of, with_nan
 
 BYTES = "bytes_sent_per_node"
 SECONDS = "virtual_seconds"
@@ -27,7 +27,7 @@ class Outcome:
       settings: The values that a study has varied, by their config fields, without the seed.
       diverged: The error message if the run diverged.
       only_tunes: Whether the run has validation data and no test data.
-      messages: What the workdir says about a registered algorithm or graph. See `loop.messages`.
+      messages: What the run has recorded about its own algorithm or graph. See `loop.messages`.
       logged: The names of the metrics that callbacks have logged.
       tune: The fields that are tuned besides the usual hyperparameters.
       tune_on: The criterion of the tuning, if the user has chosen one.
@@ -108,6 +108,23 @@ class Outcome:
         """Returns the virtual times of the records at `steps`. One from before training has 0."""
         return [self.history[SECONDS].get(step, 0.0) for step in steps]
 
+    def first_step(self, metric: str, is_good: Callable[[float], bool]) -> float | None:
+        """Returns the first step at which a metric is good, or None if there is none.
+
+        It is NaN if the metric's curve lacks earlier values, at which that may have happened.
+        """
+        curve = {} if self.diverged else self.history.get(metric, {})
+        step = min((step for step, value in curve.items() if is_good(value)), default=None)
+        begin, evaluations = min(curve, default=0), self.history.get("consensus_distance", {})
+        gaps = [t for t in evaluations if t not in curve and t < (step or np.inf)]
+        # A callback need not log at every evaluation.
+        is_cut = bool(curve and gaps) and (
+            len(curve) == 1 if metric in self.logged else metric.startswith("eval/")
+        )
+        if step == begin and self.config.get("restore"):  # It may lack the earlier steps.
+            is_cut |= begin > max(self.config.eval_every, self.config.log_every)
+        return np.nan if is_cut else step
+
     def final(self, metric: str) -> float:
         """Returns the last value of a metric, or NaN if it was never recorded.
 
@@ -117,6 +134,11 @@ class Outcome:
             return with_nan(self.summary)[metric]
         values = self.history.get(metric)
         return values[max(values)] if values else np.nan
+
+
+def comparable_history(records: Sequence[dict[str, Any]]) -> dict[str, dict[int, Any]]:
+    """Returns `Outcome.history` for a log, without the scores from before a change of scoring."""
+    return history_of(map(comparable, records))
 
 
 def usable(outcomes: Sequence[Outcome]) -> list[Outcome]:

@@ -9,6 +9,7 @@ import numpy as np
 from etils import epy
 
 from jaxdec.errors import ConfigError
+from jaxdec.loop.curves import measure
 from jaxdec.studies import conditions, criteria, tables
 from jaxdec.studies.layout import TableLayout
 from jaxdec.studies.outcome import BYTES, RATE, Outcome, status, usable
@@ -18,16 +19,24 @@ with epy.lazy_imports():
     from matplotlib import ticker
 
 Rows = Mapping[str, MethodResult]
+Cell = tuple[str, int]  # The name of a row, and the index of a column of conditions.
 Axis = Callable[[str, Outcome, Sequence[int]], Any]  # Takes a row's name, a run and its steps.
 
 
 class Quantity(NamedTuple):
-    """What a table says about each row, by the row's name, and the names of the best rows."""
+    """What a table says about each row, and which cells are the best.
+
+    A key of `texts` is a row's name, or a `Cell` if the text depends on the column.
+    """
 
     title: str
-    texts: Mapping[str, str]
-    best: Sequence[str] = ()
+    texts: Mapping[Any, str]
+    best: Sequence[Cell] = ()
     is_score: bool = False
+
+    def text(self, name: str | None, column: int = 0) -> str:
+        """Returns what it says about a row in one column of conditions."""
+        return self.texts.get((name, column), self.texts.get(name, ""))
 
 
 def settings(rows: Rows) -> list[Quantity]:
@@ -52,19 +61,19 @@ def scores(rows: Rows, metric: str, title: str, sign: int | None) -> tuple[Quant
     """Returns the final metric, and its difference from the first method in the same condition."""
     finals = {name: [run.final(metric) for run in usable(row.runs)] for name, row in rows.items()}
     is_share = not any(x > 1 for own in finals.values() for x in own)
-    scale = 100 if is_share and criteria.measure(metric).endswith("accuracy") else 1
+    scale = 100 if is_share and measure(metric).endswith("accuracy") else 1
     texts = tables.estimates({name: np.multiply(x, scale) for name, x in finals.items()})
-    layout, paired, best = TableLayout(rows), dict[str, list[float]](), []
-    for column in layout.columns:
+    layout, paired, best = TableLayout(rows), dict[Cell, list[float]](), []
+    for j, column in enumerate(layout.columns):
         names = [name for each in column.values() for name in each]
         for first in column.get(layout.methods[0], ()):
-            baseline = rows[first].runs
-            paired |= {x: _differences(rows[x].runs, baseline, metric) for x in names if x != first}
+            for name in (x for x in names if x != first):
+                paired[name, j] = _differences(rows[name].runs, rows[first].runs, metric)
         if sign and len(names) > 1:
-            best += _best({name: rows[name] for name in names}, texts, metric, sign)
+            best += [(x, j) for x in _best({k: rows[k] for k in names}, texts, metric, sign)]
     gaps = tables.estimates({name: np.multiply(x, scale) for name, x in paired.items()}, "+")
-    for name, own in paired.items():
-        gaps[name] += f" ({len(own)} paired)" * (0 < len(own) < len(finals[name]))
+    for (name, j), own in paired.items():
+        gaps[name, j] += f" ({len(own)} paired)" * (0 < len(own) < len(finals[name]))
     score = Quantity(title + " (%)" * (scale == 100), texts, best, is_score=True)
     return score, Quantity("minus first", gaps, is_score=True)
 
@@ -105,15 +114,16 @@ def costs(rows: Rows, y: str, reach: float | str, unit: str, axis: Axis) -> Quan
     """Returns the cost until `y` reaches a value, or how many runs did if some did not."""
     (target, sign), found, misses = goal(reach, y), {}, {}
     for name, row in rows.items():
-        own = []
-        for run in row.runs:
-            curve = {} if run.diverged else run.history.get(y, {})
-            if steps := [step for step, value in curve.items() if sign * value <= sign * target]:
-                own.append(float(axis(name, run, [min(steps)])[0]))
-        if len(own) < len(row.runs):
-            misses[name] = f"{len(own)} of {len(row.runs)} reached it"
+        steps: list[Any] = [
+            run.first_step(y, lambda x: sign * x <= sign * target) for run in row.runs
+        ]
+        if any(step is not None and math.isnan(step) for step in steps):
+            misses[name] = "earlier scores are missing"
+        elif None in steps:
+            misses[name] = f"{len(steps) - steps.count(None)} of {len(steps)} reached it"
         else:
-            found[name] = own
+            reached = zip(row.runs, steps, strict=True)
+            found[name] = [float(axis(name, run, [step])[0]) for run, step in reached]
     return Quantity(f"{unit} to {str(reach).lstrip('<>=')}", tables.estimates(found) | misses)
 
 
@@ -129,8 +139,8 @@ def table(rows: Rows, quantities: Sequence[Quantity], *, is_validation: bool) ->
     shown = [x for x in (*quantities, sent, seeds, notes) if any(x.texts.values())]
     if (layout := TableLayout(rows)).fields:
         return _by_condition(layout, shown, footer)
-    lines = [[str(name), *(x.texts.get(name, "") for x in shown)] for name in rows]
-    bold = [(list(rows).index(name), j) for j, x in enumerate(shown, 1) for name in x.best]
+    lines = [[str(name), *(x.text(name) for x in shown)] for name in rows]
+    bold = [(list(rows).index(name), j) for j, x in enumerate(shown, 1) for name, _ in x.best]
     return tables.Table(["method", *(x.title for x in shown)], lines, footer, bold)
 
 
@@ -149,8 +159,10 @@ def _by_condition(
         lines.append([quantity.title] + [""] * len(layout.columns))
         for method in layout.methods:
             names = [column.get(method, [None])[0] for column in layout.columns]
-            if any(cells := [quantity.texts.get(name, "") if name else "" for name in names]):
-                bold += [(len(lines), j) for j, x in enumerate(names, 1) if x in quantity.best]
+            if any(cells := [quantity.text(name, j) for j, name in enumerate(names)]):
+                bold += [
+                    (len(lines), j + 1) for j, x in enumerate(names) if (x, j) in quantity.best
+                ]
                 lines.append([str(method), *cells])
     return tables.Table(
         [layout.title, *map(", ".join, layout.values)], lines, footer, bold, headings

@@ -23,14 +23,15 @@ from jaxdec.config import trust
 from jaxdec.console import screen, silenced
 from jaxdec.distributed import signals
 from jaxdec.errors import ConfigError, DeviceMemoryError, TrainingInterruptedError
-from jaxdec.identity import own_modules
+from jaxdec.identity import own_modules, saved
 from jaxdec.loop import batched
 from jaxdec.loop.run_context import keep_compiled
+from jaxdec.loop.store import Store
 from jaxdec.run import device_memory
 from jaxdec.run.memo import Memo
 from jaxdec.run.processes import JAX_PROCESSES
 from jaxdec.run.program import Program
-from jaxdec.studies import rows, trials
+from jaxdec.studies import extension, rows, trials
 from jaxdec.trainer.experiment import Experiment
 from jaxdec.workdir import lock
 
@@ -46,6 +47,8 @@ class SweepRun:
       is_scored: Whether a learning rate will be chosen by its mean model's training loss.
       is_ongoing: Whether the sweep has runs left to train.
       changed: The user's modules that have changed since the run began, once it has started.
+      edited: Finished workdirs with the same config and other code. If one of them has the same
+        training, the run takes it over, and is only scored.
     """
 
     config: ConfigDict
@@ -54,6 +57,7 @@ class SweepRun:
     is_scored: bool = False
     is_ongoing: bool = False
     changed: Sequence[str] = ()
+    edited: Sequence[str] = ()
 
 
 def groups(configs: Sequence[ConfigDict], most: int) -> list[list[int]]:
@@ -68,7 +72,7 @@ def groups(configs: Sequence[ConfigDict], most: int) -> list[list[int]]:
     grouped: dict[str, list[int]] = {}
     for index, config in enumerate(configs):
         common = json.loads(config.to_json())
-        common["algorithm"]["learning_rate"] = common["seed"] = None
+        common["algorithm"]["learning_rate"] = common["seed"] = common["restore"] = None
         grouped.setdefault(json.dumps(common, sort_keys=True), []).append(index)
     return [
         members[first : first + most]
@@ -153,6 +157,9 @@ def _train_here(
 ) -> Iterator[list[SweepRun]]:
     families, memo = [], Memo()
     of_trial: dict[trials.Trial, SweepRun] = {}
+    for request in requests:
+        if same := next((x for x in request.edited if _holds(folder / x, request, memo)), None):
+            request.row = request.row | {"workdir": same}
     for alike in _grouped(requests, len(requests)):
         families.append(_family(alike, folder, most, memo, is_only_run=len(requests) == 1))
         of_trial.update(zip(families[-1].trials, alike, strict=True))
@@ -161,6 +168,18 @@ def _train_here(
             request = of_trial[trial]
             request.row = request.row | rows.final_metrics(trial.outcome, trial.metrics)
         yield [of_trial[trial] for trial in ended]
+
+
+def _holds(workdir: storage.Path, request: SweepRun, memo: Memo) -> bool:
+    """Returns whether a finished workdir has the training of a run, whose code was edited since."""
+    trial = trials.Trial(functools.partial(Experiment, request.config), memo)
+    try:
+        with silenced():
+            run = trial.build(JAX_PROCESSES, trial.experiment())
+            is_strict = saved.is_edited(run.config, workdir)  # Earlier versions recorded less.
+            return is_strict and Store(run, workdir).read_finished(workdir)
+    except ConfigError:  # A mistake in the run itself is reported when it is trained.
+        return False
 
 
 def _family(
@@ -172,7 +191,8 @@ def _family(
     @contextlib.contextmanager
     def naming() -> Iterator[None]:
         try:
-            yield
+            with extension.advising(folder):
+                yield
         except ConfigError as error:
             raise type(error)(f"runs like {first.row['overrides']}: {error}") from error
 

@@ -19,20 +19,25 @@ from jaxdec.workdir import workdir
 
 Fields = dict[str, Any]
 _FILLED_IN = ("model.revision",)  # A run sets these when it starts.
+_CODE = "task.source"
 
 
 def existing_workdirs(
     configs: Mapping[str, ConfigDict], aliases: Mapping[str, str], folder: storage.Path, code: Code
-) -> dict[str, str]:
-    """Returns the relative workdirs of the runs that have one. All dicts have the runs' keys.
+) -> tuple[dict[str, str], dict[str, list[str]]]:
+    """Finds the relative workdirs of a sweep's runs. All dicts have the runs' keys.
 
     A workdir may also be named after the run's other key in `aliases`.
+
+    Returns:
+      The workdirs of the runs that have one, and for some others the finished runs that differ only
+      in their code. Those may have the same training.
     """
     free = {x.name[-8:]: f"runs/{x.name}" for x in sorted((folder / "runs").glob("*"))}
     found = {key: free.pop(key[:8]) for key in configs if key[:8] in free}
     found |= {x: free.pop(y[:8]) for x, y in aliases.items() if x not in found and y[:8] in free}
     if not free or len(found) == len(configs):
-        return found
+        return found, {}
     checks_modules = all(config.check_workdir for config in configs.values())
     saved: dict[str, dict[str, Fields]] = collections.defaultdict(dict)
     for path in sorted(free.values(), key=lambda x: not (folder / x / "summary.json").exists()):
@@ -46,6 +51,7 @@ def existing_workdirs(
         fields = _fields(config)
         flat = _flat(fields, code.of_config(fields))
         listed[_essence(flat)][key] = flat
+    edited: dict[str, list[str]] = {}
     for essence, alike in listed.items():
         # If only such fields tell the listed runs apart, then they are what the sweep compares.
         compared = {x for x in workdir.HARMLESS if len({repr(y[x]) for y in alike.values()}) > 1}
@@ -53,11 +59,17 @@ def existing_workdirs(
         for key in [key for key in alike if key not in found]:
             ours = alike[key]
             names = compared | {name for name in _FILLED_IN if ours[name] is not None}
-            same = (path for path, x in candidates.items() if all(x[k] == ours[k] for k in names))
-            if (match := next(same, None)) is not None:
+            same = [path for path, x in candidates.items() if all(x[k] == ours[k] for k in names)]
+            if match := next((x for x in same if candidates[x][_CODE] == ours[_CODE]), None):
                 found[key] = match
                 del candidates[match]
-    return found
+            elif checks_modules:
+                edited[key] = [x for x in same if (folder / x / "summary.json").exists()]
+    taken = set(found.values())
+    for key, paths in edited.items():  # No two runs may get one workdir.
+        edited[key] = [path for path in paths if path not in taken]
+        taken.update(paths)
+    return found, edited
 
 
 def expected_fields(config: ConfigDict, code: Code) -> Fields:
@@ -93,4 +105,4 @@ def _essential(flat: Fields) -> Fields:
 
 
 def _essence(flat: Fields) -> str:
-    return repr(json.loads(json.dumps(_essential(flat)), parse_int=float))
+    return repr(json.loads(json.dumps(_essential(flat | {_CODE: None})), parse_int=float))

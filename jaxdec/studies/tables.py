@@ -145,7 +145,7 @@ def for_spreadsheet(value: object) -> object:
     return f"'{value}" if isinstance(value, str) and re.match(r"\s*[=+@-]", value) else value
 
 
-def estimates(samples: Mapping[str, Any], sign: str = "") -> dict[str, str]:
+def estimates[K](samples: Mapping[K, Any], sign: str = "") -> dict[K, str]:
     """Formats the mean and standard error of each sample, with one number of digits for all.
 
     A typical error gets two significant digits, and the smallest keeps at least one. Numbers of an

@@ -1,22 +1,22 @@
-"""Predicts the step times of compared runs from their traffic and a given network bandwidth."""
+"""Predicts the step times of compared runs from their traced messages and a network's rate."""
 
 from collections.abc import Mapping
 
 import numpy as np
 
-from jaxdec import topology
-from jaxdec.config.settings import resolve
 from jaxdec.errors import ConfigError
-from jaxdec.loop.messages import without_code
+from jaxdec.loop import messages
 from jaxdec.planning.audit.targets import rate
 from jaxdec.planning.runtime import local_steps, pairs
 from jaxdec.planning.runtime.profile import ENGINES
 from jaxdec.runtime_model.compute import Compute
-from jaxdec.runtime_model.model import Work, step_seconds
-from jaxdec.runtime_model.network import Link, Network
+from jaxdec.runtime_model.model import Work, made
+from jaxdec.runtime_model.network import Link, Network, NetworkRound
 from jaxdec.studies.outcome import Outcome
+from jaxdec.topology import Topology
 
-BUCKETS = 16  # All-reduce overlaps with the backward pass in this many buckets.
+BUCKETS = 16  # Messages that need the gradient overlap with the backward pass in this many parts.
+ROUNDS = 32  # The most rounds of a graph that are timed.
 
 
 def time_axis(
@@ -94,20 +94,36 @@ def _measured_seconds(run: Outcome) -> float:
 def _step_seconds(run: Outcome, network: Network, compute: Compute) -> float:
     if not run.bytes_per_step > 0:
         return compute.mean
-    settings = resolve(without_code(run.config, run.messages))
+    settings = messages.settings_of(run.config, run.messages)
     graph, n = settings.topology, settings.nodes
     if settings.traits.has_workers:
         return pairs.pace(Work(compute, run.bytes_per_step), network, graph).seconds
-    overlapped, after_gradient, all_reduce = ENGINES[settings.engine]
-    overlap = after_gradient if settings.algorithm.waits_for_gradient else overlapped
-    if not settings.algorithm.gossips:
-        is_hidden = settings.algorithm.delayed and settings.wire_dtype == "int4"
-        graph, overlap = topology.complete(n), overlapped if is_hidden else all_reduce
-    # The recorded traffic gives the message size, whatever the algorithm and wire format.
-    messages = [2 * (n - 1) if graph.is_mean(t) else graph.messages(t) for t in range(graph.period)]
-    size = n * run.bytes_per_step / float(np.mean(messages))
+    overlapped, after_gradient, _ = ENGINES[settings.engine]
     if (sync := settings.sync) is not None:
-        work = Work(compute, size * sync.every)
+        # The recorded traffic gives the message size, whatever the algorithm and wire format.
+        count = [
+            2 * (n - 1) if graph.is_mean(t) else graph.messages(t) for t in range(graph.period)
+        ]
+        work = Work(compute, n * run.bytes_per_step / float(np.mean(count)) * sync.every)
         return float(local_steps.step_seconds(work, network, graph, overlapped, sync, draws=1)[0])
-    work = Work(compute, size, buckets=BUCKETS)
-    return float(step_seconds(work, network, graph, overlap, steps=10 * graph.period, draws=1)[0])
+    steps = messages.steps_of(settings, run.messages)
+    scale = run.bytes_per_step / (sum(x.share * (x.early + x.late) for x in steps) or np.inf)
+    summed = network.sum_cost(n, n / (2 * (n - 1))).busy  # The seconds for each byte of a node.
+    linked = _seconds_per_byte(graph, network) if settings.algorithm.gossips else []
+    seconds = 0.0
+    for step in steps:
+        per_byte = scale * (summed + step.by_links * (np.array(linked or [summed]) - summed))
+        buckets = BUCKETS if after_gradient == "backward" and not step.branches else 1
+        arrival = step.early * per_byte
+        for bucket in range(buckets if step.late else 0):
+            ready = made(bucket, buckets) * compute.mean
+            arrival = np.maximum(arrival, ready) + step.late * per_byte / buckets
+        seconds += step.share * float(np.maximum(arrival, compute.mean).mean())
+    return seconds
+
+
+def _seconds_per_byte(graph: Topology, network: Network) -> list[float]:
+    """Returns how long each round of gossip takes for each byte that the average node sends."""
+    phases = [t for t in graph.distinct_phases if graph.messages(t) and not graph.is_mean(t)]
+    rounds = (NetworkRound(graph, t, network, graph.n / graph.messages(t)) for t in phases[:ROUNDS])
+    return [float(each.transfer(np.zeros((graph.n, 1)), {}, meets=True).max()) for each in rounds]

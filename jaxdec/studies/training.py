@@ -1,5 +1,6 @@
 """`jaxdec.compare`, which trains several configurations over seeds and learning rates."""
 
+import collections
 import contextlib
 import functools
 import itertools
@@ -19,7 +20,7 @@ from jaxdec.errors import ConfigError, warn
 from jaxdec.loop.results.result import Result
 from jaxdec.run.memo import Memo
 from jaxdec.run.optimizer.own_optimizer import Optimizer
-from jaxdec.studies import criteria, trials, tuning, workdirs
+from jaxdec.studies import criteria, extension, trials, tuning, workdirs
 from jaxdec.studies.comparison import Comparison
 from jaxdec.studies.conditions import CONDITION
 from jaxdec.studies.merging import merge_arguments
@@ -28,8 +29,6 @@ from jaxdec.studies.variants import Variant, replayable
 from jaxdec.trainer import arguments
 from jaxdec.workdir.workdir import has_begun, has_ended
 from jaxdec.xla import meshless
-
-_Path = Callable[[int, float | None], str]  # Takes a run's seed and rate.
 
 
 @meshless.entry_point
@@ -80,9 +79,11 @@ def compare(
         no global average resets their models, it is the mean loss of the nodes' own models.
       workdir: A folder in which each run gets its own subfolder. Repeat the call to resume an
         interrupted comparison. If you add variants, seeds or rates, only the new runs are trained.
+        With other metrics, test data, `scores` or callbacks, the finished ones are scored again.
       verbose: Whether to show progress.
       **options: Other arguments of `fit`, such as `nodes` and `steps`. With `clock`, the variants
-        run on a simulated cluster, and the figure shows their progress over its time.
+        run on a simulated cluster, and the figure shows their progress over its time. If
+        `restore` is the workdir of a study, each run continues from its counterpart in it.
 
     Returns:
       A `Comparison`.
@@ -117,24 +118,34 @@ def compare(
     entries: dict[trials.Trial, workdirs.Entry] = {}
     configs = {}
     bases = {str(k): merge_arguments(shared, replayable(x)) for k, x in (conditions or {}).items()}
-    memo = Memo()
+    memo, source_of = Memo(), functools.cache(lambda restore: extension.Source(restore, root))
+    extended: dict[extension.Source, dict[str, str | None]] = collections.defaultdict(dict)
     for label, overrides in variants.items():
         own = replayable(overrides)
         for condition, base in bases.items() or [(None, shared)]:
             name = label if condition is None else f"{label}, {condition}"
             path = functools.partial(workdirs.run_path, str(label), condition=condition)
-            with _naming(name), silenced(not verbose or bool(families)):
+            with _naming(name, root), silenced(not verbose or bool(families)):
                 variant = Variant(base, own)
-                families[name] = _family(name, variant, seeds, root, path, memo)
+                grid = list(itertools.product(variant.rates, seeds))
+                paths = {(rate, seed): path(seed, rate) for rate, seed in grid}
+                restores = dict.fromkeys(paths.values(), variant.restore)
+                if variant.restore is not None and (source := source_of(variant.restore)).is_study:
+                    restores = {each: source.at(each) for each in restores}
+                    extended[source] |= restores
+                families[name] = _family(name, variant, root, paths, restores, memo)
                 configs[name] = variant.experiment(seeds[0], variant.rates[0]).config
                 split = configs[name].data.validation_split
                 criterion = _criterion(tune_on, variant, split)
-            grid = itertools.product(variant.rates, seeds)
             for trial, (rate, seed) in zip(families[name].trials, grid, strict=True):
                 entries[trial] = _entry(label, condition, seed, rate, split) | criterion
+    with arguments.keyword_errors():
+        for source, restores in extended.items():
+            source.check(restores.values())
+            extension.warn_of_new([path for path, x in restores.items() if x is None])
     for name, config in configs.items():
         if not any(has_begun(trial.folder) for trial in families[name].trials):
-            with _naming(name):
+            with _naming(name, root):
                 ignored.check(config, list(configs.values()))
     is_first = script.is_first_process()
     console = screen(quiet=not (verbose and is_first))
@@ -204,13 +215,20 @@ def _entry(
 def _family(
     name: str,
     variant: Variant,
-    seeds: Sequence[int],
     root: storage.Path | None,
-    path: _Path,
+    paths: Mapping[tuple[float | None, int], str],
+    restores: Mapping[str, Any],
     memo: Memo,
 ) -> trials.TrialFamily:
-    """Checks a variant by building one of its runs, and returns those of all seeds and rates."""
-    first = trials.Trial(functools.partial(variant.experiment, seeds[0], variant.rates[0]), memo)
+    """Checks a variant by building one of its runs, and returns all of them.
+
+    `paths` has the relative workdir of each rate and seed, and `restores` the `restore` of each.
+    """
+    experiments = {
+        path: functools.partial(variant.experiment, seed, rate, restore=restores[path])
+        for (rate, seed), path in paths.items()
+    }
+    first = trials.Trial(next(iter(experiments.values())), memo)
     experiment = first.experiment()
     if engine_table.row(engine := experiment.config.engine).uses_hub:
         raise ConfigError(
@@ -219,24 +237,24 @@ def _family(
         )
     with engines.connected(experiment.config) as processes:
         example = first.build(processes, experiment)
-    if len(seeds) > 1 and example.settings.algorithm.gossips:
+    if len(paths) > len(variant.rates) and example.settings.algorithm.gossips:
         random_graphs.warn_if_shared(experiment.config, f"variant {name!r}")
     members = [
         trials.Trial(
-            functools.partial(variant.experiment, seed, rate),
+            experiments[path],
             memo,
-            None if root is None else root / path(seed, rate),
+            None if root is None else root / path,
             rate,
             keeps_result=True,
             is_scored=len(variant.rates) > 1 and not variant.has_validation,
         )
-        for rate, seed in itertools.product(variant.rates, seeds)
+        for (rate, _), path in paths.items()
     ]
     return trials.TrialFamily(
         members,
         example,
         variant.with_rate,
-        functools.partial(_naming, name),
+        functools.partial(_naming, name, root),
         code_may_differ=variant.builds_model,
     )
 
@@ -269,10 +287,10 @@ def _seeds(seeds: Any) -> list[int]:
 
 
 @contextlib.contextmanager
-def _naming(variant: str) -> Iterator[None]:
+def _naming(variant: str, root: storage.Path | None) -> Iterator[None]:
     """Prefixes a `ConfigError` with `variant`, the name of the compared configuration."""
     try:
-        with arguments.keyword_errors():
+        with arguments.keyword_errors(), extension.advising(root):
             yield
     except ConfigError as error:
         raise type(error)(f"variant {variant!r}: {error}") from error

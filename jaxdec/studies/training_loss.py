@@ -25,13 +25,12 @@ from jaxdec.studies.outcome import TRAINING_LOSS
 from jaxdec.workdir import workdir
 from jaxdec.xla import determinism
 
-FILE = "training_loss.json"
 EXAMPLES, MAX_STEPS = 2048, 64  # The sample consists of the batches of the first steps.
 
 
 def read(folder: storage.Path | None) -> dict[str, float]:
     """Returns {TRAINING_LOSS: loss} if the workdir has it, and otherwise an empty dict."""
-    return {} if folder is None else workdir.read_or_empty(folder / FILE)
+    return {} if folder is None else workdir.read_or_empty(folder / workdir.TRAINING_LOSS)
 
 
 def _scorer(program: Program) -> Callable[..., tuple[jax.Array, jax.Array]]:
@@ -72,5 +71,5 @@ def compute(run: Run, mean: PyTree, folder: storage.Path | None) -> dict[str, fl
     losses, weights = np.concatenate(list(map(json.loads, run.processes.gather(own))), axis=1)
     found = {TRAINING_LOSS: float(weighted_mean(losses, weights))}
     if folder is not None and run.processes.is_first:
-        workdir.write_json(folder / FILE, found)
+        workdir.write_json(folder / workdir.TRAINING_LOSS, found)
     return found

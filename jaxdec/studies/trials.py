@@ -17,10 +17,10 @@ from jaxdec._typing import PyTree
 from jaxdec.config import random_graphs
 from jaxdec.console import ProgressBar, silenced
 from jaxdec.errors import CheckpointError, ConfigError, TrainingDivergedError
-from jaxdec.loop import batched, idle_devices, lifecycle, lockstep, memory_check
+from jaxdec.loop import batched, idle_devices, lifecycle, lockstep, memory_check, messages
 from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.reporter import Reporter
-from jaxdec.loop.reporting.metrics import history_of, logged_by_callbacks, with_nan
+from jaxdec.loop.reporting.metrics import logged_by_callbacks, with_nan
 from jaxdec.loop.results.result import Result
 from jaxdec.loop.run_context import RunContext, keeping_compiled, no_gc_of_existing_objects
 from jaxdec.loop.stepper import Stepper
@@ -33,7 +33,7 @@ from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.program import Program, weight_bytes
 from jaxdec.run.run import Run
 from jaxdec.studies import module_state, training_loss
-from jaxdec.studies.outcome import Outcome
+from jaxdec.studies.outcome import Outcome, comparable_history
 from jaxdec.trainer import trainer
 from jaxdec.trainer.experiment import Experiment
 from jaxdec.workdir import lock, workdir
@@ -106,7 +106,8 @@ class Trial:
         self.result = ending.result() if self.keeps_result else None
         summary = with_nan(ending.summary) | self._training_loss(ending, mean)
         logged = set(logged_by_callbacks(ending.records))
-        self.outcome = Outcome(run.config, history_of(ending.records), summary, logged=logged)
+        history, sent = comparable_history(ending.records), messages.describe(run)
+        self.outcome = Outcome(run.config, history, summary, messages=sent, logged=logged)
 
     def _training_loss(self, store: Store, mean: PyTree) -> dict[str, float]:
         run = store.run

@@ -30,6 +30,7 @@ class Variant:
         rate is not tuned.
       builds_model: Whether the model is given as a function, which each run calls with its seed.
       has_validation: Whether the runs evaluate the argument `validation`.
+      restore: The argument `restore`, or None.
     """
 
     def __init__(self, shared: Mapping[str, Any], overrides: Mapping[str, Any]):
@@ -40,19 +41,24 @@ class Variant:
                     f"{name}={given[name]!r} is not allowed, because compare sets {name} for each "
                     f"run; use compare's {instead} argument"
                 )
+        if given.get("mode", "train") != "train":
+            raise ConfigError(
+                f"mode={given['mode']!r} is not allowed; remove it, because compare scores its "
+                "finished runs again whenever their metrics or test data have changed"
+            )
         if (validation := given.pop(VALIDATION)) is not None:
             test = {} if given["test"] is None else {"": given["test"]}
             given["test"] = test | {VALIDATION: validation}
         self.has_validation = validation is not None
         self.rates = _grid(given.pop("learning_rates"))
         self.builds_model = builders.is_builder(given["model"])
+        self.restore = given.get("restore")
         self._arguments = given
 
-    def experiment(self, seed: int, rate: Any) -> Experiment:
-        """Returns the parsed `fit` arguments of the run with this seed and learning rate."""
-        given = self._arguments | {
-            name: _rewind_iterators(self._arguments[name]) for name in ("train", "test")
-        }
+    def experiment(self, seed: int, rate: Any, **others: Any) -> Experiment:
+        """Returns the parsed `fit` arguments of a run. `others` replace some of the variant's."""
+        given = self._arguments | others
+        given |= {name: _rewind_iterators(given[name]) for name in ("train", "test")}
         optimizer, options = given["optimizer"], given.get("algorithm") or {}
         if rate is not None and isinstance(optimizer, str | None):
             options = {"name": options} if isinstance(options, str) else options

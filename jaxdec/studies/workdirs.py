@@ -17,11 +17,11 @@ from jaxdec.identity import record
 from jaxdec.identity import saved as fingerprint
 from jaxdec.identity.record import Identity
 from jaxdec.loop import messages
-from jaxdec.loop.reporting.metrics import history_of, logged_by_callbacks, read_records
+from jaxdec.loop.reporting.metrics import logged_by_callbacks, read_records
 from jaxdec.migration import corrections
 from jaxdec.migration import sweeps as migration
 from jaxdec.studies import conditions, edits, rows, training_loss
-from jaxdec.studies.outcome import SPLIT, Outcome
+from jaxdec.studies.outcome import SPLIT, Outcome, comparable_history
 from jaxdec.studies.sweep_workdirs import actual
 from jaxdec.workdir import workdir
 
@@ -206,13 +206,16 @@ def _is_study(folder: storage.Path) -> bool:
     return (folder / INDEX).exists() or bool(rows.read(folder))
 
 
+def entries_of(folder: storage.Path) -> list[Entry]:
+    """Returns the entries of a comparison or a sweep."""
+    if (index := _read_json(folder / INDEX)).get("format") == 2:
+        return index["runs"]
+    return migration.entries(index, list(rows.read(folder).values()), sweep_entries)
+
+
 def _variants(folder: storage.Path) -> dict[str, list[Outcome]]:
     """Reads the runs of a comparison or a sweep."""
-    index = _read_json(folder / INDEX)
-    if is_current := index.get("format") == 2:
-        entries = index["runs"]
-    else:
-        entries = migration.entries(index, list(rows.read(folder).values()), sweep_entries)
+    entries, is_current = entries_of(folder), _read_json(folder / INDEX).get("format") == 2
     if any("row" in entry for entry in entries):
         warn(
             f"{folder} has rows without workdirs, which have no curves and may be wrong; "
@@ -250,7 +253,7 @@ def read_run(folder: storage.Path) -> Outcome:
     records = [] if error else read_records(folder)
     return Outcome(
         config,
-        history_of(records),
+        comparable_history(records),
         summary and summary | training_loss.read(folder),
         {x: config[x] for x in [SPLIT] if config[x] is not None},
         error.decode() if error else None,

@@ -34,7 +34,17 @@ def main(argv: list[str] | None = None) -> int:
     )
     parser.add_argument("--y", help="the metric to compare (default: the test loss)")
     parser.add_argument("--reach", help="add the cost of reaching this value, in the unit of --x")
-    parser.add_argument("--link", help="for --x=seconds: the network rate, such as 1Gbit/s")
+    parser.add_argument(
+        "--yscale", choices=["linear", "log"], help="the scale of the figure's y axis"
+    )
+    parser.add_argument(
+        "--ylim", type=_limits, metavar="LOW,HIGH", help="its limits; one may be left out"
+    )
+    parser.add_argument(
+        "--link",
+        action="append",
+        help="for --x=seconds: the network rate, or several, as in 100Mbit/s,1Gbit/s",
+    )
     parser.add_argument(
         "--compute_seconds", type=float, help="for --x=seconds: a step's time without communication"
     )
@@ -49,7 +59,15 @@ def main(argv: list[str] | None = None) -> int:
         study = Comparison(workdirs.read(folders))
         print(study.cells(given.x, given.y, given.reach, has_all_metrics=True, **time).as_text())
         for path, kind in zip(paths, kinds, strict=True):
-            study.save(path, given.x, given.y, reach=given.reach, **time)
+            study.save(
+                path,
+                given.x,
+                given.y,
+                reach=given.reach,
+                yscale=given.yscale,
+                ylim=given.ylim,
+                **time,
+            )
             print(f"the {kind} is in {path}")
         if len(folders) == 1:
             _draw_run(folders[0])
@@ -59,9 +77,16 @@ def main(argv: list[str] | None = None) -> int:
     return 0
 
 
+def _limits(text: str) -> tuple[float | None, ...]:
+    try:
+        return tuple(float(each) if each.strip() else None for each in text.split(","))
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(f"{text} must be two numbers, as in 0.1,2") from error
+
+
 def _draw_run(folder: storage.Path) -> None:
     """Draws the plots of a finished run that has none, as those of a sweep do."""
-    if read_summary(folder) is not None and not (folder / "plots").exists():
+    if read_summary(folder) is not None and not any(folder.glob("plots/*")):
         from jaxdec.loop.reporting import plots
 
         plots.save_run(folder / "plots", None, read_records(folder))

@@ -2,6 +2,7 @@
 
 A copy is a JSON file with the path of the config "file", the "paths" of the user's modules, and the
 "sources" of all. It is named after its hash, so a job's command determines the code that it runs.
+Only its owner can read it, since a module may be private by its own mode or by that of a folder.
 """
 
 import hashlib
@@ -13,6 +14,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import copied_code, storage
 from jaxdec.config import task
+from jaxdec.config.user_modules import loaded_modules
 from jaxdec.errors import ConfigError
 from jaxdec.identity import own_modules
 
@@ -25,7 +27,7 @@ def save(
 ) -> storage.Path:
     """Copies a sweep's config file and the user's modules to its folder, and returns the copy."""
     code.modules({"task": {"source": (source := task.read(file))}})
-    modules = {name: (path, text) for name, path, text in own_modules.loaded_modules()} | code.found
+    modules = {name: (path, text) for name, path, text in loaded_modules()} | code.found
     tasks = {x.task.file or file: x.task.source for x in configs if x.task.source}
     files = {file: source} | dict(modules.values()) | tasks
     sources = {task.absolute(path): text for path, text in files.items()}
@@ -33,7 +35,9 @@ def save(
     text = json.dumps({"file": file, "paths": paths, "sources": sources}, indent=2, sort_keys=True)
     with storage.as_checkpoint_error(f"creating {folder / 'code'}"):
         (folder / "code").mkdir(exist_ok=True)
-    storage.write_whole(path := folder / "code" / f"{_hash(text.encode())}.json", text)
+    path = folder / "code" / f"{_hash(text.encode())}.json"
+    with storage.as_checkpoint_error(f"writing {path}"):
+        storage.write_atomically(path, text.encode(), is_private=True)
     return path
 
 

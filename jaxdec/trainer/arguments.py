@@ -47,7 +47,7 @@ type Graph = (
 )
 
 # Config fields that the arguments of `fit` replace.
-REPLACED = ("label_smoothing", "mode", "model", "task")
+REPLACED = ("label_smoothing", "model", "task")
 OF_DATA = ("partition", "alpha", "workers", "validation_split")
 
 

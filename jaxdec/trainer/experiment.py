@@ -13,7 +13,7 @@ from jaxdec.config.completion import complete_config, frozen, with_overrides
 from jaxdec.config.task import Task
 from jaxdec.data.shards import Shards
 from jaxdec.data.sources import UserData
-from jaxdec.identity.processes import built, config_for_workdir
+from jaxdec.identity.processes import built
 from jaxdec.run import device_memory, loss_weights
 from jaxdec.run.build import build
 from jaxdec.run.memo import Memo
@@ -23,6 +23,7 @@ from jaxdec.run.run import Run
 from jaxdec.topology import changing
 from jaxdec.topology.labels import are_positions, in_order
 from jaxdec.trainer.epochs import steps_for
+from jaxdec.trainer.open_fields import config_for_workdir
 from jaxdec.workdir.base_model import with_pinned_revision
 from jaxdec.xla import determinism
 

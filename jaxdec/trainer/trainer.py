@@ -17,10 +17,12 @@ from jaxdec.console import screen, silenced
 from jaxdec.data.sources import EachNode
 from jaxdec.distributed.world import World
 from jaxdec.errors import ConfigError
-from jaxdec.identity.processes import check_same_checkpoint, config_for_workdir
+from jaxdec.identity.processes import check_same_checkpoint
+from jaxdec.loop import rescoring
 from jaxdec.loop.callbacks import Callback
 from jaxdec.loop.lifecycle import console_for
 from jaxdec.loop.reporting.metrics import summary_table
+from jaxdec.loop.results.collect import collect_result
 from jaxdec.loop.results.result import Result
 from jaxdec.loop.resuming import frozen, restore
 from jaxdec.loop.run_context import keeping_compiled
@@ -30,6 +32,7 @@ from jaxdec.run.processes import Processes
 from jaxdec.run.run import Run
 from jaxdec.trainer import arguments
 from jaxdec.trainer.experiment import Experiment
+from jaxdec.trainer.open_fields import config_for_workdir
 from jaxdec.workdir import lock, stored, workdir
 from jaxdec.workdir.state import TrainState
 from jaxdec.xla import determinism, meshless
@@ -99,8 +102,9 @@ def fit(
         None, all parameters are trained.
       workdir: A folder or `gs://` URL for metrics, plots and checkpoints. Repeating the call
         resumes an interrupted run. `jaxdec.load` returns the saved result. If None,
-        none are written. Reusing a workdir with a different loss, optimizer or data is an error,
-        unless `check_workdir=False`.
+        none are written. With other metrics, test data, `scores` or callbacks, a finished run is
+        scored again. Another loss, optimizer or training data is an error, unless
+        `check_workdir=False`.
       nodes: The number of model replicas. Defaults to the number of nodes in `topology` if that is
         not a name, to the number of values that `train` is split by, and to 8 otherwise.
       topology: The communication graph: a name, the path of an edge list or of a GraphML or GML
@@ -149,7 +153,8 @@ def fit(
       verbose: Whether to print progress and notes.
       **fields: Other fields of `jaxdec.default_config()`. Pass a group of fields as a dict, or as a
         string to set only its name, as in `schedule="cosine"`. `data={"workers": 8}` reads an
-        indexable dataset in eight processes.
+        indexable dataset in eight processes. `mode="evaluate"` only scores the newest checkpoint in
+        `workdir`, without callbacks, and writes nothing.
 
     Returns:
       A `Result` with the mean model, each node's model, the history of all metrics and a summary.
@@ -208,6 +213,8 @@ def fit(
             **fields,
         )
         folder = None if workdir is None else storage.path(workdir)
+        if experiment.config.mode == "evaluate":
+            return _evaluated_result(experiment, folder)
         with (
             engines.connected(experiment.config, folder) as processes,
             keeping_compiled(),
@@ -251,9 +258,27 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
       ConfigError: The folder has no checkpoint with this model, algorithm and number of nodes.
       CheckpointError: The checkpoint cannot be read.
     """
-    folder = storage.path(folder)
+    _, saved, scores = _evaluated(Experiment(config), storage.path(folder))
+    return {"step": saved.step} | scores
+
+
+def _evaluated_result(experiment: Experiment, folder: storage.Path | None) -> Result:
+    """Returns the models of a workdir's newest checkpoint, with only their scores as history."""
+    if folder is None:
+        raise ConfigError("mode='evaluate' scores the checkpoint in a workdir; pass workdir")
+    with keeping_compiled():
+        run, saved, scores = _evaluated(experiment, folder)
+        records, summary = [{"step": saved.step} | scores], {"steps": saved.step} | scores
+        with determinism.required(run.config.deterministic):
+            return collect_result(run, folder, saved, records, summary)
+
+
+def _evaluated(
+    experiment: Experiment, folder: storage.Path
+) -> tuple[Run, stored.StoredState, dict[str, Any]]:
+    """Returns the run, the newest checkpoint of its workdir, and the scores of that."""
     check_same_checkpoint("--workdir", str(folder))
-    run = frozen.with_saved_frozen(Experiment(config).build(folder=folder), folder)
+    run = frozen.with_saved_frozen(experiment.build(folder=folder), folder)
     config = run.config  # It has the model's revision, and numbers in place of "auto".
     theirs = workdir.num_nodes_of(folder, config, field="--workdir")
     if theirs != config.nodes and not config.elastic:
@@ -267,13 +292,11 @@ def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[st
     sources, _ = restore.source_nodes(saved.nodes, run.program.placement.n, "mean")
     with determinism.required(config.deterministic), device_memory.explaining_state(run.program):
         state: TrainState = jax.block_until_ready(saved.restore(like, sources))
-        evaluation = run.evaluator.create()
-        with device_memory.explaining_evaluation(run.evaluator):
-            scores = evaluation(*state.evaluated, int(state.step), run.program.node_weights(state))
-        with device_memory.explaining_function("scores"):
-            scores |= run.evaluator.final_scores(evaluation, state)
-    scores = {name: x for name, x in scores.items() if not isinstance(x, Lines)}
-    return {"step": saved.step} | {name: np.asarray(v).tolist() for name, v in scores.items()}
+        scores = rescoring.evaluate(run, run.evaluator.create(), state)
+    numbers = {
+        name: np.asarray(x).tolist() for name, x in scores.items() if not isinstance(x, Lines)
+    }
+    return run, saved, numbers
 
 
 @meshless.entry_point
@@ -286,7 +309,7 @@ def train_and_evaluate(
       config: The config. Fields that it lacks have the values of `jaxdec.default_config`.
       folder: The workdir, which receives config.json, metrics.jsonl, TensorBoard events,
         checkpoints/, plots/ and summary.json. If it already holds this run, training resumes from
-        the newest checkpoint. A finished run is left unchanged.
+        the newest checkpoint. A finished run is only scored again, if its scoring has changed.
       world: The MPI processes, if the engine runs one node per process.
 
     Returns:

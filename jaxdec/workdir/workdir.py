@@ -20,6 +20,7 @@ from jaxdec.workdir import per_node
 
 OUTPUTS = ("summary.json", "metrics.jsonl", "checkpoints", "plots")
 DIVERGED = "diverged.txt"  # It tells a study that the run has ended without a result.
+TRAINING_LOSS = "training_loss.json"  # The score by which a study chooses a rate.
 FIRST_HOST = "first_host.txt"  # Without a shared disk, the other hosts note who has the run.
 
 # These fields may change when a run resumes, because they change what it learns only by rounding.
@@ -44,13 +45,17 @@ HARMLESS = _MAY_CHANGE - {
 _SIZES = ("nodes", "batch_size", "accumulate")  # An elastic run fits these to its job.
 
 
-def finished_summary(workdir: storage.Path, config: ConfigDict) -> dict[str, Any] | None:
+def finished_summary(
+    workdir: storage.Path, config: ConfigDict, *, may_edit: bool = False
+) -> dict[str, Any] | None:
     """Returns the summary if the run of `config` has finished in a workdir. Writes nothing.
+
+    With `may_edit`, a finished run may have another version of the config file.
 
     Raises:
       ConfigError: The folder holds a different run, or cannot be read.
     """
-    if not check(workdir, config):
+    if not check(workdir, config, may_edit=may_edit):
         return None
     with as_unusable(workdir):
         _warn_of_changes(workdir, config)
@@ -69,7 +74,7 @@ def create(workdir: storage.Path, config: ConfigDict) -> None:
             storage.write_atomically(workdir / "config.json", text.encode())
 
 
-def check(workdir: storage.Path, config: ConfigDict) -> bool:
+def check(workdir: storage.Path, config: ConfigDict, *, may_edit: bool = False) -> bool:
     """Returns whether a workdir already holds the run of `config`. Writes nothing.
 
     Raises:
@@ -78,7 +83,7 @@ def check(workdir: storage.Path, config: ConfigDict) -> bool:
     path = workdir / "config.json"
     with as_unusable(workdir):
         if retried(f"reading {path}", path.exists):
-            _check_same_run(workdir, config)
+            _check_same_run(workdir, config, may_edit)
             return True
         if problem := saved_elsewhere(workdir):
             raise ConfigError(problem)
@@ -134,13 +139,15 @@ def as_unusable(workdir: storage.Path) -> Iterator[None]:
         ) from error
 
 
-def _check_same_run(workdir: storage.Path, config: ConfigDict) -> None:
+def _check_same_run(workdir: storage.Path, config: ConfigDict, may_edit: bool) -> None:
     theirs, ours = read_config(workdir, f"--workdir={workdir}"), serialization.fields_of(config)
     if ours["elastic"] and _is_resized(theirs, ours):
         theirs |= {name: ours[name] for name in _SIZES}
     if ours["participation"] < 1 and not min(x["recalibrate_batches"] for x in (theirs, ours)):
         theirs["recalibrate_batches"] = ours["recalibrate_batches"]  # 0 leaves it to the run.
     is_finished = read_summary(workdir) is not None
+    if may_edit and is_finished and theirs["task"]["source"] and ours["task"]["source"]:
+        theirs["task"]["source"] = ours["task"]["source"]
     ignored = _MAY_CHANGE - set(_FIXED_WHEN_FINISHED) if is_finished else _MAY_CHANGE
     if found := differences(_comparable_fields(theirs, ignored), _comparable_fields(ours, ignored)):
         remedy = f"{_how_to_resume(workdir, theirs)}, or use another --workdir for a new run"
@@ -206,6 +213,20 @@ def record_size(workdir: storage.Path, config: ConfigDict) -> None:
         stored["elastic"] = True
     if changes:
         write_json(workdir / "config.json", serialization.with_changes(stored, changes))
+
+
+def has_other_source(workdir: storage.Path, config: ConfigDict) -> bool:
+    """Returns whether a workdir's run uses other code of its config file than `config` does."""
+    if config.task.source is None or not has_begun(workdir):
+        return False
+    return used_code.digest(read_config(workdir, str(workdir))) != used_code.digest(config)
+
+
+def record_source(workdir: storage.Path, config: ConfigDict) -> None:
+    """Updates config.json when a run is scored with an edited config file."""
+    if has_other_source(workdir, config):
+        stored, source = _json(workdir / "config.json"), {"task.source": config.task.source}
+        write_json(workdir / "config.json", serialization.with_changes(stored, source))
 
 
 def split_path(path: storage.Path) -> tuple[storage.Path, int | None]:

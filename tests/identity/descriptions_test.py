@@ -10,7 +10,7 @@ from jax import lax
 from jax.ad_checkpoint import checkpoint_name
 from jax.experimental import pallas
 
-from jaxdec.identity.descriptions import ValueGraph, change
+from jaxdec.identity.descriptions import PRECISION, ValueGraph, change
 
 X = jax.ShapeDtypeStruct((4, 4), np.float32)
 
@@ -69,6 +69,8 @@ FUNCTIONS = {
     "condition": lambda k, x: lax.while_loop(lambda x: x.sum() < k, jnp.exp, x),
     "branch": lambda k, x: lax.cond(x[0, 0] > 0, jnp.sin, lambda x: k * x, x),
     "branches": lambda k, x: lax.switch(x.argmax(), [jnp.sin, jnp.cos][:: 3 - 2 * k], x),
+    "repeated term": lambda k, x: sum([x, jnp.sin(x), x, x][: k + 2]),
+    "late carry": lambda k, x: lax.fori_loop(0, 5, lambda _, c: (*c[1:], k * c[0]), (x,) * 4)[0],
     "reference": written,
     "kernel": kernel,
     "custom gradient": clipped_gradient,
@@ -101,6 +103,28 @@ def layers(x, *, watches=False, wrap=lambda f: f):
 def test_names_calls_prints_and_unused_values_do_not_count(wrap, transform):
     watched = functools.partial(layers, watches=True, wrap=wrap)
     assert described(transform(layers)) == described(transform(watched))
+
+
+def scanned(x, wrap=lambda f: f, order=(0, 1, 2)):
+    def layer(h, row):
+        h, _ = lax.scan(wrap(lambda c, y: (c + jax.nn.gelu(c * y), None)), h, row)
+        terms = jnp.tanh(h @ x), h * x.sum(), jax.nn.relu(h) * 3
+        return sum(terms[i] for i in order), None
+
+    return lax.scan(wrap(layer), x[0], x)[0].prod()
+
+
+def test_the_order_of_a_sum_and_rematerialization_in_loops_do_not_count():
+    def gradient(**options):
+        return described(jax.grad(functools.partial(scanned, **options)))
+
+    saving = functools.partial(jax.checkpoint, policy=jax.checkpoint_policies.dots_saveable)
+    for options in ({"wrap": jax.checkpoint}, {"wrap": saving}, {"order": (2, 0, 1)}):
+        assert not change(gradient(), gradient(**options)), options
+    assert change(gradient(), gradient(wrap=jax.checkpoint, order=(0, 1, 1))) == "its operations"
+    with jax.default_matmul_precision("bfloat16"):
+        rounded = gradient(wrap=jax.checkpoint)
+    assert change(gradient(), rounded) == PRECISION
 
 
 def test_constants_are_compared_up_to_rounding():

@@ -4,6 +4,7 @@ A test's name ends with its seed. JAXDEC_SEED sets the first seed.
 """
 
 import ast
+import functools
 import inspect
 import json
 import os
@@ -13,8 +14,12 @@ import sys
 import types
 
 import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
 import pytest
 
+import jaxdec
 from jaxdec.identity import record
 from tests.support import drawn_models, runs
 from tests.support.drawn_runs import Drawn, described
@@ -110,3 +115,37 @@ def test_no_stale_result(seed, monkeypatch):
     edits = (drawn.options | {k: x * 0.999} for k, x in drawn.options.items() if k != "key")
     options = rng.choice([x for x in edits if lowered(drawn.make(**x)) != usual])
     assert noticed(models, options) == {"optimizer"}, options
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_stale_result_for_one_node_or_the_split(seed):
+    drawn, rng = Drawn(seed), random.Random(seed)
+    usual, nodes = drawn.arguments(), rng.choice([5, 7, 8, 16])
+    node, column = rng.randrange(4, nodes), rng.choice(["label", "labels"])
+    labels = rng.choices("abcd", k=32)
+
+    def given(of_loss=-1, of_optimizer=-1, labels=labels):
+        def scaled(x, chosen):  # An edit leaves the other nodes, and smaller runs, as they are.
+            factors = 1.0 + (np.arange(jax.lax.axis_size("node")) == chosen)
+            return x * jnp.asarray(factors, x.dtype)[jax.lax.axis_index("node")]
+
+        @functools.wraps(usual["loss"])
+        def loss(model, batch, *others, **keywords):
+            batch = batch | {"x": scaled(batch["x"], of_loss)}
+            return usual["loss"](model, batch, *others, **keywords)
+
+        scale = optax.stateless(lambda g, _: jax.tree.map(lambda x: scaled(x, of_optimizer), g))
+        own = optax.chain(scale, usual["optimizer"])
+        found = dict(loss=loss, optimizer=lambda g: jaxdec.algorithms.decentralize(own, g))
+        found |= dict(train=usual["train"] | {column: labels}, data={"partition": "by_class"})
+        return usual | found | dict(nodes=nodes, batch_size=2 * nodes, lift="simulate")
+
+    def noticed(**edit):
+        found = record.differences(saved, described(given(**edit), saved))
+        return {x.text.split(" (")[0] for x in found if x.is_known and x.part == "training"}
+
+    saved = described(given())
+    assert not noticed()
+    assert noticed(of_loss=node) == {"loss or model"}
+    assert noticed(of_optimizer=node) == {"optimizer"}
+    assert noticed(labels=rng.sample(labels, 32)) == {"train's split"}

@@ -22,6 +22,7 @@ from jaxdec.errors import ConfigError, TrainingDivergedError
 from jaxdec.identity import saved as fingerprint
 from jaxdec.loop.store import Store
 from jaxdec.topology import from_matrices
+from jaxdec.trainer.trainer import train_and_evaluate
 from tests import ROOT
 from tests.support.cluster import Cluster
 
@@ -106,14 +107,11 @@ CHANGES = {
     "eps": ({"optimizer": adamw(eps=1e-6)}, "optimizer"),
     "penalty": ({"loss": lambda p, b: squared(p, b) + 1e-4 * p["w"] @ p["w"]}, "loss"),
     "gradient": ({"loss": lambda p, b: squared(optax.scale_gradient(p, 2.0), b)}, "loss or model"),
-    "metric": ({"loss": lambda p, b: (squared(p, b), {"one": 1})}, "training metrics"),
     "initial weights": ({"model": {"w": jnp.ones(4)}}, "initial weights"),
     "targets": ({"train": DATA | {"y": -DATA["y"]}}, r"train\['y'\] \(its values"),
     "integers": ({"train": DATA | {"id": DATA["id"] % 63}}, r"train\['id'\]"),
     "list": ({"train": [{"x": x, "y": 0.0, "id": 0} for x in X]}, r"train\['y'\]"),
-    "own tests": ({"test": jaxdec.each_node(lambda _: DATA)}, r"own test \(added"),
     "length": ({"train": {k: x[:32] for k, x in DATA.items()}}, "length 64, now 32"),
-    "test": ({"test": DATA}, "test"),
     "own data": ({"train": jaxdec.each_node(lambda _: DATA)}, "now each_node"),
     "model": ({"model": {"w": jnp.zeros(4), "b": jnp.zeros(1)}}, "model"),
 }
@@ -187,7 +185,7 @@ EDITS = {
     "assignment": ({"loss": annealed(bound=8.0)}, "loss or model", False),
     "momentum": (lambda: {"model": Stateful(momentum=0.99)}, "loss or model", False),
     "decay": (lambda: {"model": Stateful(decay=0.6)}, "loss or model", False),
-    "test data": ({"test": DATA | {"importance": np.arange(64.0)}}, "test", False),
+    "test data": ({"test": DATA | {"importance": np.arange(64.0)}}, "test", True),
     "temperature": ({"loss": annealed(temperature=2.0)}, "evaluation of test", True),
     "metric": ({"loss": annealed(threshold=0.6)}, "training metrics", True),
     "metric's name": ({"loss": annealed(name="near")}, "training metrics", True),
@@ -197,25 +195,66 @@ EDITS = {
 
 @pytest.mark.weekly("metric")
 @pytest.mark.parametrize("edit", EDITS)
-def test_continuing_is_lenient_and_returning_is_strict(edit, both, tmp_path, capsys):
+def test_only_other_training_is_refused(edit, both, tmp_path, capsys):
     fields, named, continues = EDITS[edit]
     fields = fields() if callable(fields) else fields
     folder = shutil.copytree(both[0], tmp_path / "copy")
-    for name in ["finished"] + ["unfinished"] * (not continues):
+    is_scoring = continues and edit != "weights"
+    for name in ["finished"] * (not is_scoring) + ["unfinished"] * (not continues):
         with pytest.raises(ConfigError, match=f"changed: {named}"):
             short(folder / name, **fields)
     if not continues:
         return
+    scored = is_scoring and short(folder / "finished", **fields)
     result = short(folder := folder / "unfinished", **fields)
     assert f"continues from its checkpoint; changed: {named}" in capsys.readouterr().err
     np.testing.assert_array_equal(result.model.w[...], both[1])
     assert ("outdated" in (folder / "metrics.jsonl").read_text()) == (edit != "weights")
     assert ("eval/small" in result.summary) == (edit != "metric's name")
-    # The result has the new scores, but comes from the first weights.
-    own, other = ({}, fields) if edit == "weights" else (fields, {})
-    assert short(folder, **own).summary["steps"] == 9
+    if is_scoring:
+        assert scored.summary["eval/loss"] == pytest.approx(result.summary["eval/loss"])
+        return
+    assert short(folder).summary["steps"] == 9  # The result comes from the first weights.
     with pytest.raises(ConfigError, match=f"changed: {named}"):
-        short(folder, **other)
+        short(folder, **fields)
+
+
+def test_another_precision_continues_a_run_but_does_not_return_it(both, tmp_path, capsys):
+    folder = shutil.copytree(both[0], tmp_path / "copy")
+    with jax.default_matmul_precision("bfloat16"):
+        with pytest.raises(ConfigError, match="changed: JAX's option jax_default_matmul_precision"):
+            short(folder / "finished")
+        assert short(folder / "unfinished").summary["steps"] == 9
+    assert "the precision of its products" in capsys.readouterr().err
+
+
+def test_a_built_in_run_is_refused_under_another_random_generator(tmp_path):
+    config = jaxdec.default_config()
+    config.update(nodes=2, steps=1, lift="simulate", model={"hidden": ()})
+    train_and_evaluate(config, tmp_path)
+    with jax.default_prng_impl("rbg"), pytest.raises(ConfigError, match="threefry2x32, now rbg"):
+        train_and_evaluate(config, tmp_path)
+
+
+def test_a_finished_run_is_traced_on_its_own_nodes_also_by_a_job_of_another_size(tmp_path):
+    def run(attackers, **fields):
+        def make(gossip):
+            signs = jnp.where(np.arange(gossip.topology.n) < 6 - attackers, 1.0, -1.0)
+            rate = 0.1 * signs[jax.lax.axis_index(gossip.axes)]
+            return jaxdec.algorithms.dsgd(gossip, lambda _: rate)
+
+        given = dict(nodes=6, batch_size=12, steps=1, topology="ring", lift="simulate")
+        fit(tmp_path, optimizer=lambda g: lazily(make, g), **given | fields)
+
+    def lazily(make, gossip):
+        update = lambda *x, **extra: make(gossip).update(*x, **extra)  # noqa: E731
+        return optax.GradientTransformationExtraArgs(lambda p: make(gossip).init(p), update)
+
+    run(0)
+    for fields in ({}, {"nodes": 3, "elastic": True}, {"lift": "mesh"}):
+        run(0, **fields)
+        with pytest.raises(ConfigError, match="changed: optimizer"):
+            run(1, **fields)
 
 
 def test_code_that_differs_along_with_a_version_only_continues(both, tmp_path, monkeypatch, capsys):
@@ -252,7 +291,7 @@ class Loader:
             yield {name: x[rows] for name, x in self._columns.items()}
 
 
-def test_a_loader_is_compared_by_its_dataset(tmp_path):
+def test_a_loader_is_compared_by_its_dataset(tmp_path, capsys):
     def run(train=DATA, test=DATA):
         fit(tmp_path, train=Loader(train, exposes=True), test=Loader(test), steps=1)
 
@@ -260,8 +299,8 @@ def test_a_loader_is_compared_by_its_dataset(tmp_path):
     run()
     with pytest.raises(ConfigError, match=r"changed: train\['y'\]"):
         run(train=DATA | {"y": -DATA["y"]})
-    with pytest.raises(ConfigError, match=r"cannot compare the test .the loader gives other"):
-        run(test=DATA | {"y": DATA["y"][::-1]})
+    run(test=DATA | {"y": DATA["y"][::-1]})
+    assert "scoring it again; changed: test (the loader gives other" in capsys.readouterr().out
 
 
 @pytest.mark.weekly("JAXDEC*")
@@ -298,6 +337,17 @@ def test_only_an_unfinished_study_reuses_a_run_that_cannot_be_compared(tmp_path,
         study(1)
     study(2)
     assert "good/seed_0 is reused" in capsys.readouterr().err
+
+
+def test_an_unfinished_study_does_not_reuse_an_edited_loss_after_an_upgrade(tmp_path, monkeypatch):
+    def study(loss, seeds):
+        fields = dict(nodes=2, batch_size=16, steps=1, train=DATA, seeds=seeds, verbose=False)
+        jaxdec.compare({"w": jnp.zeros(4)}, loss, variants={"a": {}}, workdir=tmp_path, **fields)
+
+    study(squared, 1)
+    monkeypatch.setattr(jaxdec, "__version__", "9.0.0")
+    with pytest.raises(ConfigError, match="cannot compare the loss"):
+        study(lambda p, b: 2 * squared(p, b), 2)
 
 
 def test_a_test_loader_may_be_cut_elsewhere_on_a_resume(tmp_path):
@@ -371,7 +421,7 @@ def test_an_indexed_dataset_is_compared_in_the_columns_that_are_not_random(share
     assert share or changes(DATA | {"x": -X}) == ["train['x'] (its values)"]
 
 
-def test_other_indexed_data_and_own_test_sets_are_refused(tmp_path):
+def test_other_indexed_data_and_own_test_sets_are_noticed(tmp_path, capsys):
     def run(train=DATA, rows=(0, 1), last=0):
         def own(node):
             row = {name: x[rows[node]][None] for name, x in DATA.items()}
@@ -385,13 +435,14 @@ def test_other_indexed_data_and_own_test_sets_are_refused(tmp_path):
     for y in DATA["y"][:2]:  # The digest of a node's only test example would reveal it.
         assert not np.isclose(numbers, digests.digest(y[None])[0], rtol=1e-6).any()
     run()
+    with pytest.raises(ConfigError, match=r"changed: train\['y'\]"):
+        run(train=DATA | {"y": -DATA["y"]})
     for change, message in (
-        ({"train": DATA | {"y": -DATA["y"]}}, r"train\['y'\]"),
+        ({"last": 1}, r"the nodes' own test\['id'\] \(its values\)\n"),
         ({"rows": (1, 0)}, r"the nodes' own test\['id'\].*own test\['x'\]"),
-        ({"last": 1}, r"the nodes' own test\['id'\] \(its values\);"),
     ):
-        with pytest.raises(ConfigError, match=f"changed: {message}"):
-            run(**change)
+        run(**change)
+        assert re.search(f"scoring it again; changed: {message}", capsys.readouterr().out)
 
 
 @pytest.mark.parametrize("shards", [1, 2])
@@ -565,6 +616,13 @@ for scale in (1.0, 1.0, 2.0):
     except jaxdec.errors.ConfigError as error:
         print(error)
 
+scored = jaxdec.fit(
+    {"w": np.ones(1, "f")}, lambda p, x: (p["w"] * x).mean(), nodes=2, steps=2,
+    train=jaxdec.each_node(lambda node: np.full(8, 1.0 * node)), workdir=sys.argv[1],
+    test=np.full(8, 2.0), callbacks=[lambda p: p.log({"w": p.model["w"][0]})],
+)
+print("scored", np.isclose(scored.summary["eval/loss"], 2 * scored.summary["w"]))
+
 # A folder stands for a host's own disk, and its name for that host's private data.
 def on_disks(disks, power=1, **fields):
     disk = disks[int(os.environ["OMPI_COMM_WORLD_RANK"])]
@@ -589,13 +647,14 @@ if sys.argv[2] == "host":
 
 
 @pytest.mark.hosts
-@pytest.mark.weekly("host")
-@pytest.mark.parametrize("engine", ["spmd", "host"])
+@pytest.mark.weekly("host", "async")
+@pytest.mark.parametrize("engine", ["spmd", "host", "async"])
 def test_all_processes_learn_that_the_data_of_one_changed(engine, tmp_path):
     (tmp_path / "script.py").write_text(ON_HOSTS)
     with Cluster(shared=[tmp_path]) as cluster:
         output = cluster.mpirun("python", tmp_path / "script.py", tmp_path / "run", engine).finish()
     assert output.count("accepted") == 4, output
+    assert output.count("scored True") == 2, output
     assert output.count("changed: train(1) (its values)") == 2, output
     if engine == "host":
         for outcome in (

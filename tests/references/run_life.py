@@ -387,6 +387,15 @@ class Workdir:
         self.source, self.checkpoint, self.is_finished = source, None, False
         self.evaluations, self.kept = {}, 0
 
+    @property
+    def first_step(self):
+        return self.source.checkpoint.step if self.source else 0
+
+    def earlier(self):
+        """Returns the evaluations of the runs that this one comes from, until it began."""
+        found = self.source.earlier() | self.source.evaluations if self.source else {}
+        return {step: x for step, x in found.items() if step <= self.first_step}
+
     def best(self, until=np.inf):
         """Returns the step with the lowest test loss that the callbacks have seen, or None."""
         steps = [step for step in self.evaluations if step <= min(until, self.kept)]

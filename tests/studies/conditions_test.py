@@ -119,6 +119,31 @@ def test_final_scores_are_drawn_against_a_condition(alphas, scale):
         study.plot("alpa")
 
 
+def test_a_baseline_without_the_field_is_in_every_column():
+    methods = {name: [run(9, k * x, alpha=x) for x in (1, 2)] for name, k in (("a", 1), ("b", 3))}
+    study = jaxdec.Comparison({"base": [run(9, 1.5)]} | methods)
+    table = study.cells()
+    assert table.header == ["alpha", "1", "2"]
+    assert table.rows[1] == ["base", "1.500", "1.500"]
+    assert [[*map(float, x[1:])] for x in table.rows[6:7]] == [[1.5, 4.5]]
+    assert sorted(table.bold) == [(1, 2), (2, 1)]
+    panels = {axes.get_title(): len(axes.lines) for axes in study.plot().axes}
+    assert panels == {"alpha=1": 3, "alpha=2": 3}
+    last = jaxdec.Comparison(methods | {"base": [run(9, 1.5)]}).cells()
+    assert last.rows[6] == ["base", "+0.500", "−0.500"]
+
+
+def test_the_y_axis_takes_a_scale_and_limits():
+    study = made_up()
+    for x in (None, "alpha"):
+        for axes in study.plot(x, yscale="log", ylim=(0.1, 3)).axes:
+            assert (axes.get_yscale(), axes.get_ylim()) == ("log", (0.1, 3))
+    assert study.plot(yscale="linear", ylim=(None, 3)).axes[1].get_yscale() == "linear"
+    for options in ({"ylim": (2, 1)}, {"ylim": (0, 1), "yscale": "log"}, {"yscale": "logit"}):
+        with pytest.raises(ConfigError, match=f"^{next(iter(options))}="):
+            study.plot(**options)
+
+
 def test_a_method_keeps_its_colour_in_the_panels():
     first, second = ([run(2, 1, alpha=x) for x in each] for each in ((1, 2), (2, 3)))
     panels = jaxdec.Comparison({"a": first, "b": second}).plot().axes

@@ -401,7 +401,7 @@ def test_an_argument_is_a_field_only_for_its_function(own_module):
 @pytest.mark.slow
 def test_changed_code_that_no_import_statement_reveals_is_noticed(own_module):
     source = TASK.replace("import jaxdec", "import jaxdec\nparts = __import__('parts')")
-    source = source.replace("48, 2)", "parts.N, 2)")
+    source = source.replace("[32]", "[parts.N - 16]")
     source = source.replace("train, test)", "train, test, parts.scores)")
 
     def sweep(size, score, **overrides):
@@ -413,14 +413,14 @@ def test_changed_code_that_no_import_statement_reveals_is_noticed(own_module):
     with pytest.warns(UserWarning, match="parts.py has changed since the sweep in w ran"):
         assert list(workdirs.read([pathlib.Path("w")])) == ["dsgd (outdated)"]
     with pytest.warns(UserWarning, match="the code of parts has changed since 1 of the runs"):
-        sweep(48, 2)
+        assert sweep(48, 2) == 2
     assert outdated() == ["the code of parts has changed"]
     with pytest.warns(UserWarning, match="1 runs of w count as unfinished"):
         assert runs.call("compare", "w").returncode == 2
-    with pytest.raises(ConfigError, match="holds another experiment; changed: test"):
-        sweep(50, 1)
+    with pytest.raises(ConfigError, match="holds another experiment; changed: train"):
+        sweep(30, 1)
     assert outdated() == ["the latest command has not confirmed this run"]
-    assert sweep(50, 2, check_workdir=False) == 1
+    assert sweep(50, 3, check_workdir=False) == 2
     assert outdated() == [None]
 
 

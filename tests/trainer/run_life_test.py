@@ -597,15 +597,22 @@ def _check(life, result, expected):
     if rates := result.history.get("train/learning_rate"):
         assert rates.keys() == result.history["train/loss"].keys()
         step, rate = max(rates.items())
-        if life.algorithm == "decentralized_adamw":  # It has `scale_to_nodes`.
+        if (
+            life.algorithm == "decentralized_adamw" and step > expected.first_step
+        ):  # It has `scale_to_nodes`.
             factor = np.interp(step - 1, [0, 1000], [1, len(state.x) ** 0.5])
             assert rate == pytest.approx(factor * state.setting.rate), "the logged rate"
         else:
-            assert set(rates.values()) == {state.setting.rate}, "the logged rate"
+            own = {x for t, x in rates.items() if t > expected.first_step}
+            assert own <= {state.setting.rate}, "the logged rate"
     for step, root in result.history.get("train/root", {}).items():
         _assert_close(root**2, result.history["train/square"][step], "a function of pooled sums")
     losses = result.history.get("eval/loss", {})
-    assert list(losses) == sorted(expected.evaluations)
+    # A run that goes on with the same data also has the evaluations of the one that it restores.
+    inherited = {t: x for t, x in expected.earlier().items() if t in losses}
+    assert sorted(losses) == sorted(inherited | expected.evaluations)
+    for step in (t for t, x in inherited.items() if not (x.drift or t in expected.evaluations)):
+        _assert_close(losses[step], inherited[step].loss, "an inherited test loss")
     counts_bytes = life.algorithm != "choco"  # Its messages also have indices.
     for step, evaluation in expected.evaluations.items():
         if not evaluation.drift:
@@ -620,7 +627,7 @@ def _check(life, result, expected):
         _, mean, _, drift = expected.evaluations[step]
         _assert_model(best, state, mean, "the best model", drift)
         loss = state.problem.loss(np.nan_to_num(best, neginf=0), reference.TEST_TARGET)
-        lowest = min(losses[t] for t in losses if t <= expected.kept)
+        lowest = min(losses[t] for t in expected.evaluations if t <= expected.kept)
         _assert_close([result.best.summary["eval/loss"], loss], [lowest] * 2, "the best loss")
 
 

@@ -142,7 +142,7 @@ def _train_synchronous(
     """Runs the usual training loop, whose results do not depend on time, and dates its records."""
     first = 0 if config.restore is None else int(_origin(context).step)
     method = methods.make(config, None)
-    steps = throughput.steps(method.events)
+    steps, earlier = throughput.steps(method.events), _seconds_until(context, first)
 
     def seconds_at(step: int) -> float:
         while throughput.gradients < (step - first) * config.nodes:
@@ -151,7 +151,7 @@ def _train_synchronous(
 
     def dated(step: int, metrics: Mapping[str, Any]) -> dict[str, Any]:
         kept = {name: x for name, x in metrics.items() if name not in _OF_REAL_TIME}
-        return kept | {"virtual_seconds": seconds_at(step)}
+        return kept | {"virtual_seconds": earlier + seconds_at(step)}
 
     seconds_at(int(context.state.step))  # A resumed run may have nothing left to record.
     context.log.amend = dated
@@ -175,7 +175,8 @@ def _train_asynchronous(
         context.log.note(f"repeating the simulation up to step {resumed}")
     method, reporter = methods.make(config, run, origin), Reporter(context)
     DeviceData().move_tests(run, reporter.evaluation, tape.reserved_bytes)
-    context.log.amend = lambda step, metrics: {**metrics, "virtual_seconds": throughput.seconds}
+    begun = _seconds_until(context, first)
+    context.log.amend = lambda step, x: {**x, "virtual_seconds": begun + throughput.seconds}
     size = build.model_bytes(run.program)  # `clock.model_bytes` only sets times.
     earlier = _earlier_bytes(context, method.events) if resumed == first else 0
     for step, window in _checked_steps(method, throughput, reporter.failures, first, run.settings):
@@ -203,6 +204,12 @@ def _train_asynchronous(
         method.save_mixing(context.folder)
     how = dataclasses.asdict(execution.choose_for_workers(method.tape is not None))
     return method.summary() | {"bytes_sent_per_node_per_step": sent, "execution": how}
+
+
+def _seconds_until(context: RunContext, first: int) -> float:
+    """Returns the virtual time of the restored run whose history the log begins with, or 0."""
+    earlier = (x.get("virtual_seconds", 0.0) for x in context.log.history if x["step"] <= first)
+    return max(earlier, default=0.0)
 
 
 def _check_repeated(repeated: TrainState, context: RunContext) -> None:

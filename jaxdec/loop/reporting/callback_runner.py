@@ -14,11 +14,15 @@ from jaxdec.config.task import Lines
 from jaxdec.distributed.placement import to_host
 from jaxdec.errors import PeerLostError, warn
 from jaxdec.loop.callbacks import Callback, KeepBest, NodeReader, Progress, watched
+from jaxdec.loop.reporting.callback_record import CallbackRecord
 from jaxdec.loop.reporting.metrics import (
     LOGGED,
+    MARKS,
     OF_NODES,
     OUTDATED,
+    RESTORED,
     RunLog,
+    comparable,
     history_of,
     read_records,
 )
@@ -41,29 +45,37 @@ class _History:
     def __init__(self, records: list[dict[str, Any]]):
         self._records, self._count, self._step = records, 0, -1
         self.values: dict[str, dict[int, Any]] = {}
-        self.reserved = {"steps", OUTDATED, LOGGED}
+        self.reserved = {"steps", *MARKS}
         self.outdated_until = -1
         self.watches: dict[Any, Any] = {}
 
     def updated(self, records: list[dict[str, Any]]) -> "_History":
         """Adds the new records, or starts anew if the log has changed at an earlier step."""
-        new = sorted(records[self._count :], key=lambda record: record["step"])
+        seen = (record for record in records[self._count :] if RESTORED not in record)
+        new = sorted(seen, key=lambda record: record["step"])
         if records is not self._records or (new and new[0]["step"] < self._step):
             return _History(records).updated(records)
+        self._count = len(records)
         for record in new:
-            self._count, self._step = self._count + 1, record["step"]
+            self._step = record["step"]
             self.reserved.update(() if LOGGED in record else record)
             if OUTDATED in record:
                 self.outdated_until = self._step
-        for name, values in history_of(map(_comparable, new)).items():
+        for name, values in history_of(map(comparable, new)).items():
             self.values.setdefault(name, {}).update(values)
         return self
+
+
+def seen_by_callbacks(records: Sequence[dict[str, Any]]) -> dict[str, dict[int, Any]]:
+    """Returns `Progress.history` for the records of a log."""
+    return _History([]).updated(list(records)).values
 
 
 class CallbackRunner:
     """Runs the callbacks after an evaluation.
 
-    `checkpoint_steps` returns the steps from which the run could resume.
+    `checkpoint_steps` returns the steps from which the run could resume. `record` notes what each
+    callback does, and is kept in the workdir.
 
     Attributes:
       best: The latest model that a callback such as `KeepBest` selected. A run with a workdir saves
@@ -77,10 +89,11 @@ class CallbackRunner:
         folder: storage.Path | None,
         log: RunLog,
         checkpoint_steps: Callable[[], Sequence[int]] = tuple,
+        record: CallbackRecord | None = None,
     ):
         self._callbacks, self._folder, self._log = callbacks, folder, log
         self._evaluator, self._program = evaluator, evaluator.program
-        self._checkpoint_steps = checkpoint_steps
+        self._checkpoint_steps, self._callback_record = checkpoint_steps, record
         self._history = _History(log.history)
         self.best: best.Best | None = None
 
@@ -119,9 +132,7 @@ class CallbackRunner:
         progress.outdated_until, progress._watches = history.outdated_until, history.watches
         try:
             with device_memory.explaining_function("callbacks"):
-                for callback in self._callbacks:
-                    if _is_true(callback(progress)):
-                        progress.stop()
+                self._call_each(progress)
         except BaseException:
             any_process(True)
             raise
@@ -136,6 +147,19 @@ class CallbackRunner:
         if any_process(progress.keeps_model):
             self._keep(best.Best(step, array_names.named_leaves(mean())))
         return any_process(progress.stops)
+
+    def _call_each(self, progress: Progress) -> None:
+        def call(callback: Callback) -> None:
+            if _is_true(callback(progress)):
+                progress.stop()
+
+        for index, callback in enumerate(self._callbacks):
+            if self._callback_record is None:
+                call(callback)
+            else:
+                self._callback_record.watch(index, functools.partial(call, callback), progress)
+        if self._callback_record and self._folder is not None and not self._log.quiet:
+            self._callback_record.save(self._folder)
 
     def _logged_by_any_process(self, progress: Progress) -> dict[str, float]:
         """Returns the numbers that any process has logged. For each name, the first one counts."""
@@ -167,7 +191,7 @@ class CallbackRunner:
         metrics = [each.metric for each in self._callbacks if isinstance(each, KeepBest)]
         if not metrics or (kept := read(source, until)) is None:
             return
-        scores = self._evaluator.create()(*self._stacked(kept), kept.step)
+        scores = self.evaluate(kept)
         if unknown := [name for each in metrics if (name := watched(each, scores)) not in scores]:
             warn(
                 f"result.best starts anew at step {until}, because {unknown[0]!r} cannot be "
@@ -193,8 +217,15 @@ class CallbackRunner:
                 self._keep(best.Best(kept.step, array_names.named_leaves(mean)))
             self._record(kept.step, evaluation(*stacked, kept.step), log.history)
 
+    def evaluate(self, kept: best.Best) -> dict[str, Any]:
+        """Returns the test metrics of a kept model. All processes must call this."""
+        with device_memory.explaining_evaluation(self._evaluator):
+            return self._evaluator.create()(*self._stacked(kept), kept.step)
+
     def final_scores(self, kept: best.Best) -> dict[str, float]:
         """Returns the numbers that `Task.scores` gives a kept model."""
+        if self._evaluator.scores is None:
+            return {}
         model = shard_locally(self._arrays(kept), self._program.model_shards)
         with device_memory.explaining_function("scores"):
             scores = self._evaluator.scores_of(*model)
@@ -225,12 +256,6 @@ class CallbackRunner:
             self.best = kept
         elif not self._log.quiet:
             best.write(self._folder, kept, self._checkpoint_steps())
-
-
-def _comparable(record: dict[str, Any]) -> dict[str, Any]:
-    if OUTDATED not in record:
-        return record
-    return {name: x for name, x in record.items() if not name.startswith("eval/")}
 
 
 def _is_true(value: object) -> bool:

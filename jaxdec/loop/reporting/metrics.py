@@ -30,6 +30,8 @@ from jaxdec.workdir import events
 WEIGHTS = f"train/{WEIGHT}_nodes"  # A step's batch weights. They are not logged.
 OUTDATED = "outdated"  # It is 1 in the evaluations from before a change of the scoring.
 LOGGED = "from_callbacks"  # It is 1 in the records of `Progress.log`.
+RESTORED = "restored"  # It is 1 in those records of a restored run that callbacks do not see.
+MARKS = (OUTDATED, LOGGED, RESTORED)
 BEST_SCORES = "best_scores"  # The entry of a summary with `Task.scores` of an earlier, kept model.
 OF_NODES = ("_nodes", "_node_mean", "_worst_tenth")  # Suffixes of the metrics of nodes' models.
 MUST_BE_FINITE = ("loss", "gradient_norm")  # Otherwise a step is skipped, or ends the run.
@@ -340,8 +342,7 @@ class RunLog:
         """Logs the evaluation at `step`. Each metric is a scalar, a value per node, or `Lines`."""
         for name, value in metrics.items():
             if isinstance(value, Lines) and self._folder is not None and not self.quiet:
-                path = self._folder / f"{name.removeprefix('eval/')}.txt"
-                write_whole(path, "".join(f"{line}\n" for line in value))
+                value.save(self._folder, name)
         self.record(step, {name: x for name, x in metrics.items() if not isinstance(x, Lines)})
         self._print_line(step)
 
@@ -387,6 +388,12 @@ class RunLog:
         if new := {name: x for name, x in numbers.items() if known.get(name) != {step: x}}:
             self._write({"step": step, **new}, marks={LOGGED: 1})
 
+    def inherit(self, records: Iterable[Mapping[str, Any]]) -> None:
+        """Logs the records of the run that this one restores."""
+        for each in records:
+            marks = {name: each[name] for name in MARKS if name in each}
+            self._write(with_nan({k: x for k, x in each.items() if k not in marks}), marks)
+
     def _write(self, record: dict[str, Any], marks: Mapping[str, int] | None = None) -> None:
         """Appends a record to all logs. TensorBoard and `board` do not get `marks`."""
         step, marked = record["step"], {**record, **(marks or {})}
@@ -405,7 +412,7 @@ class RunLog:
 
     def has_evaluation(self, step: int) -> bool:
         """Returns whether an evaluation after `step` steps is recorded, and not outdated."""
-        current = (each for each in self.history if not each.get(OUTDATED))
+        current = (each for each in self.history if not each.keys() & {OUTDATED, RESTORED})
         return any(each["step"] == step and "consensus_distance" in each for each in current)
 
     def final_scores(self) -> dict[str, Any]:
@@ -494,9 +501,16 @@ def history_of(records: Iterable[Mapping[str, Any]]) -> dict[str, dict[int, Any]
     history: dict[str, dict[int, Any]] = {}
     for record in records:
         for name, value in record.items():
-            if name not in ("step", OUTDATED, LOGGED):
+            if name not in ("step", *MARKS):
                 history.setdefault(name, {})[record["step"]] = value
     return history
+
+
+def comparable(record: dict[str, Any]) -> dict[str, Any]:
+    """Returns a record without its test metrics, if the scoring has changed since."""
+    if OUTDATED not in record:
+        return record
+    return {name: x for name, x in record.items() if not name.startswith("eval/")}
 
 
 def logged_by_callbacks(records: Iterable[Mapping[str, Any]]) -> dict[str, dict[int, Any]]:

@@ -12,7 +12,7 @@ from typing import Any
 from ml_collections import ConfigDict
 
 from jaxdec import storage
-from jaxdec.loop.reporting.metrics import LOGGED, OUTDATED, read_records
+from jaxdec.loop.reporting.metrics import MARKS, read_records
 from jaxdec.loop.reporting.optional_logger import OptionalLogger
 
 Record = dict[str, Any]
@@ -79,7 +79,7 @@ def _open(
     at_exit(lambda *_: board.commit())
     for record in read_records(folder):
         if board.known < record["step"] <= start:
-            board.log({name: x for name, x in record.items() if name not in (LOGGED, OUTDATED)})
+            board.log({name: x for name, x in record.items() if name not in MARKS})
     return board
 
 

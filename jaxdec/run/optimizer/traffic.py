@@ -75,6 +75,24 @@ class UpdateTraffic:
             for (index, by_links), x in sent.items()
         ]
 
+    def shares(self, gradients: int) -> tuple[float, float]:
+        """Returns the fractions of the bytes that wait for the gradient, and that go to neighbours.
+
+        The gradient is in the `gradients` inputs after the step. A branch waits as a whole.
+        """
+        jaxpr = self._update.jaxpr
+        late, sent = set(jaxpr.invars[1 : 1 + gradients]), np.zeros((2, 2))
+        for equation in jaxpr.eqns:
+            if waits := not late.isdisjoint(inputs_of(equation)):
+                late.update(equation.outvars)
+            for each in filter(is_collective, walk([equation])):
+                if self._axis in axis_names(each):
+                    sent[int(waits), int(each.primitive.name == "ppermute")] += _bytes(
+                        each, self._n
+                    )
+        total = sent.sum() or 1
+        return float(sent[1].sum() / total), float(sent[:, 1].sum() / total)
+
     def warnings(self) -> list[str]:
         """Returns a message for each reason why `by_call` is not exact."""
         sources: list[_Source] = []

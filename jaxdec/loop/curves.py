@@ -1,0 +1,70 @@
+"""Tells which curves of a log still mean what a run would log under their names."""
+
+import re
+from collections.abc import Collection, Sequence
+from typing import Any, NamedTuple
+
+from jaxdec.loop.reporting.callback_record import EVERY, Entry
+from jaxdec.loop.reporting.metrics import LOGGED, MARKS, OF_NODES, history_of, logged_by_callbacks
+
+Record = dict[str, Any]
+
+_OF_OPTIMIZER = ("train/gradient_norm", "train/learning_rate")
+
+
+class Doubts(NamedTuple):
+    """The names of the curves that may have another meaning now.
+
+    Attributes:
+      own: Those that the run has logged itself.
+      logged: Those that callbacks have logged.
+    """
+
+    own: set[str]
+    logged: set[str]
+
+    def read_by(self, entry: Entry) -> list[str]:
+        """Returns those that a callback has read, other than its own."""
+        names = self.own | self.logged - set(entry.logs)
+        return sorted(names if EVERY in entry.reads else names.intersection(entry.reads))
+
+
+def doubts(
+    records: Sequence[Record],
+    changed: Collection[str],
+    same: Collection[Entry],
+    others: Collection[Entry],
+) -> Doubts:
+    """Finds the curves of a log that cannot be vouched for.
+
+    Args:
+      records: The log.
+      changed: The metrics that have changed, as in `Difference.curves`.
+      same: The callbacks of the log that are still the same.
+      others: Those that have been edited or removed.
+    """
+    prefixes = tuple(name for name in changed if name.endswith("/"))
+    own = {
+        name
+        for name in history_of(each for each in records if LOGGED not in each)
+        if {name, measure(name)}.intersection(changed)
+        or (name.startswith(prefixes) and measure(name) not in _OF_OPTIMIZER)
+    }
+    found = Doubts(own, {name for entry in others for name in entry.logs})
+    if own or others:  # Nothing says what the others depend on, as if another process logged them.
+        known = {name for entry in same for name in entry.logs}
+        found.logged.update(logged_by_callbacks(records).keys() - known)
+    for _ in same:  # A callback may read what another has logged.
+        found.logged.update(*(entry.logs for entry in same if found.read_by(entry)))
+    return found
+
+
+def without(records: Sequence[Record], doubted: Doubts) -> list[Record]:
+    """Returns a log without the curves in doubt."""
+    kept = ({k: x for k, x in each.items() if k not in doubted[LOGGED in each]} for each in records)
+    return [each for each in kept if each.keys() - {"step", *MARKS}]
+
+
+def measure(metric: str) -> str:
+    """Returns the name of a metric without the suffix for the nodes' models."""
+    return re.sub(f"({'|'.join(OF_NODES)})$", "", metric)
