@@ -7,7 +7,8 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from jaxdec.data import EvenlySpaced, sources
+from jaxdec.data import EvenlySpaced
+from jaxdec.run import evaluator
 from jaxdec.trainer.trainer import train_and_evaluate
 from jaxdec.workdir import array_names, stored
 from tests import ROOT
@@ -29,7 +30,7 @@ def _assert_resumed(folder, log):
     assert "from the checkpoint of step 13; diloco now rounds updates" in " ".join(log.split())
     config = runpy.run_path(OLD / "mine.py")["get_config"]()
     config.mode = "evaluate"
-    with mock.patch.object(sources, "sample", EvenlySpaced):  # The test examples of FINAL_LOSS.
+    with mock.patch.object(evaluator, "sample", EvenlySpaced):  # The test examples of FINAL_LOSS.
         scores = train_and_evaluate(config, folder)
     assert scores["eval/loss"] == pytest.approx(FINAL_LOSS, abs=2e-3)
     saved = stored.latest(folder)
