@@ -495,7 +495,7 @@ class KilledError(BaseException):
     """Ends a run without letting it save."""
 
 
-def _fit(life, call, at, **fields):
+def _fit(life, call, at, added=(), **fields):
     """Calls `fit`, and returns its result, or None if it was interrupted at step `at`."""
     setting, advance = call.setting, Reporter.advance
     model_and_loss, options = life.model.arguments()
@@ -561,6 +561,7 @@ def _fit(life, call, at, **fields):
                 lambda progress: progress.log({"last": _last_entry(life, progress)}),
                 *[jaxdec.KeepBest()] * life.keeps_best,
                 *[stopping] * life.stops_early,
+                *added,
             ],
             verbose=False,
             **{name: getattr(setting, name) for name in names},
@@ -663,6 +664,8 @@ def check_life(life, predictions, root):
                 assert result.summary["last"] == _last_entry(life, result), "the logged number"
             result.export(out := _export_path(model, root, f"result{index}"), model.format)
             model.check_export(out, result.model)
+            if index == len(life.calls) - 1 and not life.is_reshuffled:
+                _check_scoring_again(life, call, at, expected, folders)
         if expected.checkpoint is not None:
             _check(life, loaded := jaxdec.load(folders["workdir"], model.build()), expected)
             out = _export_path(model, root, f"saved{index}")
@@ -670,6 +673,16 @@ def check_life(life, predictions, root):
                 folders["workdir"] / f"checkpoints/{expected.checkpoint.step}", out, model.format
             )
             model.check_export(out, loaded.model)
+
+
+def _check_scoring_again(life, call, at, expected, folders):
+    """Adds a callback to a finished run. It gets the final nodes, and the rest stays."""
+    if call.setting.nodes != len(expected.checkpoint.x):  # An elastic job has another size.
+        return
+    added = [lambda progress: progress.log({"added": _last_entry(life, progress)})]
+    result = _fit(life, call, at, added, steps=expected.steps, **folders)
+    _check(life, result, expected)
+    assert result.history["added"] == {expected.checkpoint.step: _last_entry(life, result)}
 
 
 def _export_path(model, root, name):
