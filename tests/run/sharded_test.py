@@ -251,8 +251,7 @@ def test_the_mean_model_sees_each_test_batch_on_one_node():
     scores = run.evaluator.create()(params, {})
     jax.effects_barrier()
     assert seen.count((2.0, 5)) == seen.count((3.0, 5)) == 8
-    losses = [(2 * np.mean(X[i : i + 5] ** 2)) ** 2 for i in range(0, 43, 5)]
-    assert scores["eval/loss"] == pytest.approx(np.average(losses, weights=[5] * 8 + [3]))
+    assert scores["eval/loss"] == pytest.approx((2 * np.mean(X[:43] ** 2)) ** 2)
 
 
 @pytest.mark.slow
