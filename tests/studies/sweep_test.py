@@ -675,6 +675,13 @@ def test_a_job_trains_the_code_that_was_submitted(package):
     assert len(submit(3, SUBMITTED.replace("2.0", "7.0"))) == len(submit(4)) == 1
 
 
+def test_only_its_owner_can_read_a_copy_of_the_code():
+    read([{}])
+    jobs("--workdir=w")
+    [copy] = pathlib.Path("w/code").iterdir()
+    assert copy.stat().st_mode & 0o077 == 0
+
+
 def test_a_job_refuses_a_copy_that_is_untrusted_or_changed():
     read([{}])
     [job] = jobs()
