@@ -112,15 +112,17 @@ def test_an_average_of_the_weights_and_its_counter_stay_as_they_were_trained(has
     def loss(pair, x):
         w, old = pair
         new = {"average": old["average"] + (w - old["average"]) / (old["n"] + 1), "n": old["n"] + 1}
+        new["moving"] = 0.5 * old["moving"] + 0.5 * w
         if has_statistics:
             new["mean"] = 0.99 * old["mean"] + 0.01 * x.mean()
         return ((w - x) ** 2).mean(), {}, new
 
-    state = dict.fromkeys(["average", "n"] + ["mean"] * has_statistics, np.zeros((), "f"))
+    state = dict.fromkeys(["average", "moving", "n"] + ["mean"] * has_statistics, np.zeros((), "f"))
     fields = dict(train=np.full(8, 5, "f"), nodes=2, batch_size=8, steps=4, recalibrate_batches=3)
     model = jaxdec.Stateful(np.zeros((), "f"), state)
     found = jaxdec.fit(model, loss, optimizer=optax.sgd(0.1), verbose=False, **fields).model.state
-    expected = {"average": np.mean(5 - 5 * 0.8 ** np.arange(4)), "n": 4, "mean": 5}
+    w = 5 - 5 * 0.8 ** np.arange(4)
+    expected = {"average": w.mean(), "moving": w @ 0.5 ** np.arange(4, 0, -1), "n": 4, "mean": 5}
     assert found == pytest.approx({name: expected[name] for name in state}, 1e-4)
 
 
