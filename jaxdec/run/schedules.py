@@ -87,9 +87,7 @@ def unknown_in(program: Program) -> list[str]:
     params = program.model.params if layout is None else layout.show(program.model.params)
     gossip = program.gossip if program.settings.config.clock.enabled else Gossip(isolated(1))
     found = set(unknown_counters(state_shapes(inner(gossip), params, gossip)))
-    if not program.settings.config.clock.enabled:
-        found.discard(optax.contrib.ReduceLROnPlateauState.__name__)  # See `run.logged_loss`.
-    return sorted(found)
+    return sorted(found - {optax.contrib.ReduceLROnPlateauState.__name__})  # See `logged_loss`.
 
 
 def unknown_counters(state: optax.OptState) -> list[str]:

@@ -102,6 +102,16 @@ def test_asynchronous_workers_follow_the_logged_loss_and_replay(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly("*-step_loop")
+@pytest.mark.parametrize("disable_passes", ["", "step_loop"])
+@pytest.mark.parametrize("method", ["ad_psgd", "wait_free"])
+def test_workers_on_the_virtual_clock_follow_the_logged_loss(method, disable_passes):
+    fields = dict(clock={"method": method}, steps=150, log_every=5, disable_passes=disable_passes)
+    result = fit(**fields)
+    assert_follows(result, logged(result))
+
+
+@pytest.mark.slow
 def test_a_peer_follows_the_logged_loss(hub, monkeypatch):  # noqa: F811
     monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
     fields = dict(engine="peers", nodes=1, batch_size=2, topology={}, local_steps=5, log_every=5)

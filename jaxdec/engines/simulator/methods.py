@@ -33,6 +33,7 @@ from jaxdec.engines.simulator.statistics import gap, mean_mixing_matrix, odds
 from jaxdec.engines.simulator.tape import Tape
 from jaxdec.engines.simulator.wait_free import WaitFree
 from jaxdec.run.build import build as build_run
+from jaxdec.run.logged_loss import Follow, is_followed
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.runtime_model.compute import Compute
@@ -67,6 +68,16 @@ class ReadySimulation:
         if isinstance(self.events, WaitFree):
             return self.events.workers.state()
         return stack_models([replica.model for replica in self.replicas], 0)
+
+    def follow(self, follow: Follow, loss: float) -> None:
+        """Gives all workers' schedules a logged loss. See `run.logged_loss`."""
+        if self.tape is not None:
+            self.tape.follow(follow, loss)
+        elif isinstance(self.events, WaitFree):
+            self.events.workers.follow(follow, loss)
+        else:
+            for replica in self.replicas:
+                replica.follow(follow, loss)
 
     def save_mixing(self, folder: storage.Path) -> None:
         """For AD-PSGD, writes mixing.npy: the mean of the matrices of all pairwise averages."""
@@ -168,7 +179,8 @@ def _cluster(config: ConfigDict, program: Program | None) -> Cluster:
 
 
 def _replicas(run: Run, start: TrainState, count: int) -> list[Replica]:
-    update, first = build.make_update_fn(run.program), int(start.step)
+    update = build.make_update_fn(run.program, follows_loss=is_followed(run.program))
+    first = int(start.step)
     sharding = shardings.worker_shardings(jax.local_devices(), run.config.mesh.data)[0]
     return [build.replica(run.settings, update, start, i, first, sharding) for i in range(count)]
 

@@ -5,6 +5,7 @@ tape, on which a model or message is the index of a row in arrays that hold thos
 """
 
 import abc
+import dataclasses
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -23,6 +24,7 @@ from jaxdec.engines.node import NodeModel, make_pure_gradient
 from jaxdec.engines.simulator.ad_psgd import TimingOnlyReplica
 from jaxdec.loop.device_data import DeviceData
 from jaxdec.run import device_memory, execution
+from jaxdec.run.logged_loss import Follow, is_followed
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.workdir.state import TrainState
@@ -88,6 +90,10 @@ class Tape(abc.ABC):
     @abc.abstractmethod
     def state(self) -> TrainState:
         """Returns a copy of the current state of all workers."""
+
+    @abc.abstractmethod
+    def follow(self, follow: Follow, loss: float) -> None:
+        """Gives all workers' schedules a logged loss. The tape must have been played."""
 
     def note_update(self, metrics: dict[str, float], *event: int) -> None:
         """Notes a gradient and its update."""
@@ -157,6 +163,11 @@ class ReplicaTape(Tape):
         self._state, found = self._play(self._state, frozen, batches, updates, averages, count)
         self._fill_in(found)
 
+    def follow(self, follow: Follow, loss: float) -> None:
+        self._state = dataclasses.replace(
+            self._state, opt_state=follow(self._state.opt_state, loss)
+        )
+
     def state(self) -> TrainState:
         self.play()
         rows = np.array([each.current for each in self.replicas])
@@ -209,7 +220,7 @@ def _player(
     """
     settings, shared = program.settings, program.settings.shared_state
     gradient, pairing = make_pure_gradient(program), build.pairwise_average(settings)
-    update = build.make_update_fn(program, is_nested=True)
+    update = build.make_update_fn(program, is_nested=True, follows_loss=is_followed(program))
 
     @determinism.jit
     def applied(models: Any, batch: PyTree, frozen: PyTree, event: jax.Array) -> Any:

@@ -29,7 +29,7 @@ from jaxdec.loop.reporter import Reporter, due
 from jaxdec.loop.resuming import restore
 from jaxdec.loop.run_context import RunContext
 from jaxdec.loop.store import Store
-from jaxdec.run import execution
+from jaxdec.run import execution, logged_loss
 from jaxdec.run.run import Run
 from jaxdec.workdir import stored
 from jaxdec.workdir.array_names import named_leaves
@@ -179,7 +179,10 @@ def _train_asynchronous(
     context.log.amend = lambda step, x: {**x, "virtual_seconds": begun + throughput.seconds}
     size = build.model_bytes(run.program)  # `clock.model_bytes` only sets times.
     earlier = _earlier_bytes(context, method.events) if resumed == first else 0
+    follow = logged_loss.follower(run.program) if logged_loss.is_followed(run.program) else None
     for step, window in _checked_steps(method, throughput, reporter.failures, first, run.settings):
+        if follow is not None and step % config.log_every == 0:  # Also in repeated steps.
+            method.follow(follow, means(window, n)["train/loss"])
         sent = _bytes(method, throughput, size) / throughput.gradients
         total = method.events.sent / n if isinstance(method.events, WaitFree) else sent * step
         stops = context.terminated.is_set()

@@ -21,7 +21,8 @@ from jaxdec.engines.simulator import tape
 from jaxdec.engines.simulator.ad_psgd import Gradient
 from jaxdec.engines.simulator.mailboxes import EMPTY, Mailbox, MailboxCall, MailboxGossip, refuse
 from jaxdec.engines.simulator.tape import put, take
-from jaxdec.run import execution, schedules
+from jaxdec.run import execution, plateau, schedules
+from jaxdec.run.logged_loss import Follow, is_followed
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.run.step import shared_key
@@ -97,6 +98,10 @@ class OneByOne:
                 array[slot] = x[row % len(x)]
         return arrays, np.array(entries, np.int32)
 
+    def follow(self, follow: Follow, loss: float) -> None:
+        """Gives all workers' schedules a logged loss."""
+        self._models = [x._replace(opt_state=follow(x.opt_state, loss)) for x in self._models]
+
     def state(self) -> TrainState:
         """Returns the current state of all workers."""
         return stack_models(self._models, 0)
@@ -138,6 +143,9 @@ class OnTape(tape.Tape):
             held = self._models, self._messages
             (self._models, self._messages), found = self._play(held, *self._inputs())
             self._fill_in(found)
+
+    def follow(self, follow: Follow, loss: float) -> None:
+        self._models = self._models._replace(opt_state=follow(self._models.opt_state, loss))
 
     def state(self) -> TrainState:
         self.play()
@@ -245,7 +253,8 @@ def _step(program: Program, mailboxes: list[Mailbox] | None, extra: Any, *given:
     tx = algorithm.with_schedule(lambda _: program.settings.schedule(step))(gossip)
     extra = extra | {STEP: step} if STEP in algorithm.extra_args else extra
     key = shared_key(program.settings.seed, count, program.settings.nodes)
-    updates, state = tx.update(grads, state, params, phase=count, key=key, **extra)
+    update = plateau.held(tx.update) if is_followed(program) else tx.update
+    updates, state = update(grads, state, params, phase=count, key=key, **extra)
     return optax.apply_updates(params, updates), state, gossip.calls
 
 
