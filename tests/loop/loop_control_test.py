@@ -72,10 +72,8 @@ def test_patience_counts_evaluations_without_improvement(values, options, stops)
 
 def test_callbacks_read_each_record_a_few_times_at_most(monkeypatch):
     records, steps = [], []
-    comparable, after = callback_runner._comparable, callbacks._steps_after
-    monkeypatch.setattr(
-        callback_runner, "_comparable", lambda x: records.append(x) or comparable(x)
-    )
+    comparable, after = callback_runner.comparable, callbacks._steps_after
+    monkeypatch.setattr(callback_runner, "comparable", lambda x: records.append(x) or comparable(x))
     monkeypatch.setattr(callbacks, "_steps_after", lambda *x: steps.extend(after(*x)) or after(*x))
     fit(steps=50, log_every=1, eval_every=1, callbacks=[jaxdec.KeepBest()])
     assert len(records) == 2 * 50
