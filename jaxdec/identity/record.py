@@ -26,6 +26,7 @@ from jaxdec.topology import Topology, blocks
 Part = Literal["training", "frozen", "test data", "evaluation", "metrics", "weights", "precision"]
 Code = dict[Part, dict[str, Description]]
 SCORING = ("test data", "evaluation", "metrics")  # The parts on which training does not depend.
+RULES = 1
 
 _OPTIONS = ("enable_x64", "default_prng_impl", "threefry_partitionable", "random_seed_offset")
 _PRECISION = "jax_default_matmul_precision"
@@ -53,6 +54,7 @@ class Identity:
       parameters: The shapes of the trained parameters.
       initial: A digest of the initial weights, or one for each node that has its own.
       frozen: A digest of the frozen weights.
+      rules: The version of the rules by which the run computes its metrics.
     """
 
     code: Code | None = None
@@ -69,6 +71,7 @@ class Identity:
     own_nodes: int | None = None
     options: dict[str, Any] = dataclasses.field(default_factory=dict)
     reader: str | None = None
+    rules: int = 0
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> "Identity":
@@ -175,7 +178,7 @@ def run_identity(run: Run, like: Identity, *, is_finished: bool = False) -> Iden
     if run.config.task.source is not None and run.config.task.file != task.OBJECTS:
         source = own_modules.Code().digests(run.config)
         found = dataclasses.replace(found, source=source, reader=_reader(run))
-    return dataclasses.replace(found, nodes=settings.nodes, graphs=graphs_of(settings))
+    return dataclasses.replace(found, nodes=settings.nodes, graphs=graphs_of(settings), rules=RULES)
 
 
 def _reader(run: Run) -> str | None:

@@ -19,6 +19,7 @@ from jaxdec.errors import CheckpointError, ConfigError, first_few, print_warning
 from jaxdec.identity import own_modules, record
 from jaxdec.identity.own_modules import Code
 from jaxdec.identity.record import Difference, Identity
+from jaxdec.migration import corrections
 from jaxdec.migration import runs as migration
 from jaxdec.models.adapters.flax_linen import LinenAdapter
 from jaxdec.run.run import Run
@@ -51,17 +52,26 @@ class Finished(NamedTuple):
       is_edited: The result of `is_edited`.
       goes_on: Whether the call belongs to a job or a study that has to go on, and therefore accepts
         what it cannot compare.
+      run: The call's run.
     """
 
     old: Identity
     new: Identity
     is_edited: bool
     goes_on: bool
+    run: Run
 
     def of_scoring(self, old: Identity) -> list[Difference]:
         """Returns how the call's scoring differs from that of a record."""
         found = (x for x in record.differences(old, self.new) if x.part in record.SCORING)
-        return [x for x in found if x.is_known or x.is_seen or not self.goes_on]
+        kept = [x for x in found if x.is_known or x.is_seen or not self.goes_on]
+        return kept + _corrected(self.run, old)
+
+
+def _corrected(run: Run, old: Identity) -> list[Difference]:
+    """Returns a difference if a saved run has metrics that jaxdec now computes in another way."""
+    curves = corrections.curves(run) if old.rules < record.RULES else ()
+    return [Difference("evaluation", "jaxdec's scoring", curves=curves)] if curves else []
 
 
 def check_finished(run: Run, folder: storage.Path, store: _WorkdirCopies) -> Finished | None:
@@ -101,7 +111,7 @@ def check_finished(run: Run, folder: storage.Path, store: _WorkdirCopies) -> Fin
         return vars(old), vars(new), goes_on
 
     old, new, goes_on = run.processes.on_first(decide, ConfigError)
-    return Finished(Identity.from_json(old), Identity.from_json(new), edited, goes_on)
+    return Finished(Identity.from_json(old), Identity.from_json(new), edited, goes_on, run)
 
 
 def is_edited(config: ConfigDict, folder: storage.Path) -> bool:
@@ -146,7 +156,8 @@ def check_unfinished(
         labels = run.data.labels if record.is_needed(run) else ()
         notes = {"labels": labels, "linen": is_linen, "job": job_file.attempt()}
         content = json.dumps(dataclasses.asdict(new) | notes)
-        return content, any(name.startswith("eval/") for x in known for name in x.curves)
+        changed = known + _corrected(run, old)
+        return content, any(name.startswith("eval/") for x in changed for name in x.curves)
 
     return run.processes.on_first(decide, ConfigError)
 

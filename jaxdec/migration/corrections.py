@@ -1,4 +1,4 @@
-"""Keeps runs from before the corrections of 0.12 apart from corrected ones."""
+"""Keeps runs from before the corrections of 0.12 and 0.13 apart from corrected ones."""
 
 from collections.abc import Sequence
 
@@ -26,7 +26,7 @@ def of_run(run: Run) -> list[str]:
     has_shares = settings.config.node_microbatches is not None
     is_default = not settings.recalibrate_batches and settings.participation == 1
     applies = {
-        "test batches": is_recut and run.evaluator.has_other_than_means,
+        "test batches": is_recut and bool(run.evaluator.other_than_means),
         "eval_examples": is_subset or (most and dataset.own_test_sets),
         "the nodes' weights": settings.has_masses and program.masses is not None,
         "unequal shares": has_shares and (named.gossips or named.delayed),
@@ -34,6 +34,18 @@ def of_run(run: Run) -> list[str]:
         "the nodes' noise": (has_noise and named.is_method) or program.objective.advanced_keys,
     }
     return [name for name in applies if applies[name]]
+
+
+def curves(run: Run) -> tuple[str, ...]:
+    """Names the logged metrics that 0.12 got wrong, or with "eval/" all test metrics."""
+    program, dataset = run.program, run.data.dataset
+    pooling = program.objective.pooling
+    trained = [f"train/{name}" for name in (pooling.names if pooling else ())]
+    replaced_weights = program.recalibrate_batches and program.objective.without_batches
+    if replaced_weights or (dataset.own_test_sets and run.settings.engine == "host"):
+        return *trained, "eval/"
+    sets = (f"{name}/" if name else "" for name in (*dataset.test_sets, *dataset.own_test_sets))
+    return *trained, *(f"eval/{x}{name}" for x in sets for name in run.evaluator.other_than_means)
 
 
 def is_old(folder: storage.Path) -> bool:

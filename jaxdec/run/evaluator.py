@@ -102,9 +102,10 @@ class Evaluator:
         return {f"eval/{name}": score for name, score in scores.items()}
 
     @property
-    def has_other_than_means(self) -> bool:
-        """Whether some test metric is no mean over the examples."""
-        return self._is_coupled or self._kinds.pooling is not None
+    def other_than_means(self) -> list[str]:
+        """The names of the test metrics that are no means over the examples."""
+        pooling = self._kinds.pooling
+        return sorted(self._kinds.coupled.union(pooling.names if pooling else ()))
 
     @property
     def _is_coupled(self) -> bool:

@@ -34,11 +34,13 @@ def test_columns_with_other_names_are_one_set():
     assert fit({"x": rows(0)}, {"z": rows(5)}).summary["eval/loss"] == 5
 
 
-def test_changed_and_repeated_sets_are_errors(tmp_path):
+def test_changed_sets_are_scored_again_and_repeated_ones_are_errors(tmp_path):
     assert fit(rows(0), {"a": rows(1)}, workdir=tmp_path).plot().axes
-    for test in ({"a": rows(2)}, {"b": rows(1)}, {"a": rows(1), "": {"a": rows(1)}}):
-        with pytest.raises(ConfigError, match=r"test\['a'\]"):
-            fit(rows(0), test, workdir=tmp_path)
+    assert fit(rows(0), {"a": rows(2)}, workdir=tmp_path).summary["eval/a/loss"] == 2
+    renamed = fit(rows(0), {"b": rows(1)}, workdir=tmp_path).summary
+    assert (renamed["eval/b/loss"], "eval/a/loss" in renamed) == (1, False)
+    with pytest.raises(ConfigError, match=r"test\['a'\]"):
+        fit(rows(0), {"a": rows(1), "": {"a": rows(1)}}, workdir=tmp_path)
 
 
 def _scored(w, batch):

@@ -547,7 +547,9 @@ def test_a_variant_selects_its_runs_which_keep_their_keys():
 def test_two_processes_cannot_share_a_sweep(tmp_path, monkeypatch):
     read([{}])
     with locked(tmp_path / "w"):
-        monkeypatch.setattr(lease, "EXPIRY_SECONDS", 0)
+        # The other job's patience has ended, and the lease has just been renewed.
+        monkeypatch.setattr(lease, "EXPIRY_SECONDS", 1e-9)
+        monkeypatch.setattr("jaxdec.workdir.lock._seconds_unchanged", lambda *_: 0)
         done = runs.call("sweep", "--config=mine.py", "--workdir=w")
         assert (done.returncode, "is in use" in done.stderr) == (75, True)
     assert os.listdir("w") == ["lock"]
