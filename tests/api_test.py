@@ -66,6 +66,7 @@ def test_the_manual_uses_only_public_names():
             found = getattr(found, name)
         return True
 
+    used -= {"jaxdec.json"}  # A file of an export.
     used -= {"jaxdec.recipes", *(f"jaxdec.recipes.{name}" for name in recipes.files())}
     assert len(used) > 30
     assert sorted(path for path in used if not is_public(path)) == []

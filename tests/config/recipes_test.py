@@ -270,7 +270,7 @@ def test_a_sweep_holds_distinct_runs_that_are_valid(name):
 @pytest.mark.parametrize("name", sorted(set(FILES) - {"default"}))
 def test_a_header_has_the_command_and_what_to_expect(name):
     header = importlib.import_module(f"configs.{name}").__doc__
-    assert re.search(f"Run: (mpirun .*)?jaxdec train --config={name}", header)
+    assert re.search(f"Run: jaxdec (train|launch \\S+) --config={name}", header)
     assert "Expect: " in header
     assert name not in SWEPT or ("Claim: " in header and "Hardware: " in header)
     assert all(argument in header for argument in ARGUMENTS.get(name, ()))

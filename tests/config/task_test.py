@@ -87,7 +87,7 @@ def test_other_code_is_another_run_and_other_comments_are_not(mine):
     path.write_text(MINE.replace("def loss(model, batch):", "def loss(model, batch):  # of a node"))
     assert train_and_evaluate(_config(steps=1), "run")["steps"] == 1
     path.write_text(MINE.replace("errors**2", "errors**4"))
-    with pytest.raises(ConfigError, match=r"another run, with task: mine.py \(\w+\) vs. mine.py"):
+    with pytest.raises(ConfigError, match="another experiment; changed: loss or model"):
         train_and_evaluate(_config(steps=1), "run")
 
 

@@ -369,7 +369,7 @@ class Test:
 def loss(model, batch, key):
     error = ((batch["x"] - model["w"]) ** 2).mean()
     drawn = jax.random.uniform(key)
-    return error, {"odd": batch["odd"].mean(), "small": batch["small"].min(), "drawn": drawn}
+    return error, {"odd": batch["odd"].mean(), "small": batch["small"].mean(), "drawn": drawn}
 
 def fit(test):
     rows = Test()

@@ -51,6 +51,7 @@ def test_a_tape_computes_what_replicas_do(case, monkeypatch):
     monkeypatch.setattr(tape.Tape, "note_update", lambda *args: calls.append(None) or note(*args))
     with monkeypatch.context() as patch:  # The batches then come from the real workers' readers.
         patch.setattr(RunData, "reads_table", False)
+        patch.setattr(RunData, "resident", None)
         expected = fit(**CASES[case])
     assert not calls
     found = fit(**CASES[case])

@@ -47,9 +47,9 @@ def test_a_kept_model_that_is_evaluated_again_has_no_scores_of_nodes(tmp_path):
     def fit(**fields):
         shared = dict(train=TARGETS + 1, test=-TARGETS, nodes=2, batch_size=4, eval_every=2)
         shared |= dict(optimizer=optax.sgd(0.1), callbacks=[jaxdec.KeepBest()], verbose=False)
-        return jaxdec.fit(np.zeros((), "f"), _loss, **shared, **fields)
+        return jaxdec.fit(np.zeros((), "f"), _loss, **shared | fields)
 
-    fit(steps=4, workdir=tmp_path / "a")
+    fit(steps=4, workdir=tmp_path / "a", test=-2 * TARGETS)
     result = fit(steps=6, restore=tmp_path / "a")
     assert min(result.history["eval/loss"]) == 2
     assert 2 not in result.history["eval/loss_node_mean"]

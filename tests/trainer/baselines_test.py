@@ -81,6 +81,6 @@ def test_a_config_file_registers_an_algorithm_and_a_topology(tmp_path, monkeypat
     result = fit(optimizer="nesterov", algorithm=options, topology="wheel", steps=1)
     np.testing.assert_allclose(result.model, -1.5 * 1.5)
     (tmp_path / "mine.py").write_text(source.replace("nesterov=True", "nesterov=False"))
-    assert "holds another run" in runs.call(*train).stderr
+    assert "another experiment; changed: optimizer" in runs.call(*train).stderr
     with pytest.raises(ValueError, match="is built in"):
         jaxdec.algorithms.register("dsgd", jaxdec.algorithms.dmsgd)

@@ -260,7 +260,8 @@ def test_training_resumes_after_an_elastic_restore(uninterrupted, tmp_path):
     summary = train_and_evaluate(config, tmp_path)
     before = json.loads((uninterrupted / "summary.json").read_text())
     assert summary["eval/loss"] < before["eval/loss"]
-    assert runs.records(tmp_path)[0]["step"] > 60
+    inherited = [x for x in runs.records(tmp_path) if x["step"] < 60]
+    assert inherited == [x for x in runs.records(uninterrupted) if x["step"] < 60]
 
 
 @pytest.mark.parametrize(
