@@ -87,7 +87,6 @@ class StepLoop:
         # XLA would compile a different body for a loop of one step.
         self.capacity = max(2, min(fitting, *intervals(settings)))
         self._rows = self.capacity * settings.nodes
-        leading = self.capacity, settings.nodes
         distinct, branches = np.unique(program.phases, return_inverse=True)
 
         def any_step(*like: Any) -> Callable[..., tuple[TrainState, Metrics]]:
@@ -101,11 +100,14 @@ class StepLoop:
         def train_steps(
             state: TrainState, batches: data.Batch, count: int, *others: Any
         ) -> tuple[TrainState, Metrics]:
-            batches = jax.tree.map(lambda x: x.reshape(*leading, *x.shape[1:]), batches)
-            chosen = any_step(state, jax.tree.map(lambda x: x[0], batches), *others)
+            def batch(i: Any) -> data.Batch:
+                n = settings.nodes
+                return jax.tree.map(lambda x: lax.dynamic_slice_in_dim(x, i * n, n), batches)
+
+            chosen = any_step(state, batch(0), *others)
 
             def take_step(state: TrainState, i: Any) -> tuple[TrainState, Metrics]:
-                return chosen(state, jax.tree.map(lambda x: x[i], batches), *others)
+                return chosen(state, batch(i), *others)
 
             def body(i: jax.Array, carry: tuple[TrainState, Metrics]) -> Any:
                 state, metrics = take_step(carry[0], i)
