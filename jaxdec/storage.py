@@ -374,7 +374,7 @@ def read_if_exists(path: Path) -> bytes | None:
     return retried(f"reading {path}", read)
 
 
-def write_whole(path: Path, text: str) -> None:
-    """Writes a text file atomically, or raises `CheckpointError`."""
+def write_whole(path: Path, text: str, *, is_private: bool = False) -> None:
+    """Like `write_atomically`, for text. It raises `CheckpointError` if that fails."""
     with as_checkpoint_error(f"writing {path}"):
-        write_atomically(path, text.encode())
+        write_atomically(path, text.encode(), is_private=is_private)

@@ -19,6 +19,7 @@ from jaxdec.data import digests, partition, sources
 from jaxdec.data.normalize import columns
 from jaxdec.identity import descriptions, own_modules, traces, weights
 from jaxdec.identity.descriptions import Description
+from jaxdec.run.evaluation.evaluate import logged_prefix
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.topology import Topology, blocks
@@ -26,7 +27,7 @@ from jaxdec.topology import Topology, blocks
 Part = Literal["training", "frozen", "test data", "evaluation", "metrics", "weights", "precision"]
 Code = dict[Part, dict[str, Description]]
 SCORING = ("test data", "evaluation", "metrics")  # The parts on which training does not depend.
-RULES = 1
+RULES = 1  # See `Identity.rules`. Version 0 averaged every metric over batches.
 
 _OPTIONS = ("enable_x64", "default_prng_impl", "threefry_partitionable", "random_seed_offset")
 _PRECISION = "jax_default_matmul_precision"
@@ -359,7 +360,7 @@ def _evaluations(
         label = _evaluation_of(sources.label_of_test(name))
         shapes = former.get(label, {}).get("inputs")
         described = traces.describe_evaluation(program, test, shapes, run.shared, on)
-        found[label] = described | {"prefix": f"eval/{name}/" if name else "eval/"}
+        found[label] = described | {"prefix": logged_prefix(name)}
     if not tests:
         shapes = former.get("evaluation", {}).get("inputs")
         described = traces.describe_evaluation(program, None, shapes, run.shared, on)

@@ -28,6 +28,7 @@ from jaxdec.loop.reporting.metrics import (
     logged_by_callbacks,
     with_nan,
     with_null,
+    write_records,
 )
 from jaxdec.loop.results.running import RunningNodes
 from jaxdec.loop.scoring_changes import Plan
@@ -122,10 +123,8 @@ def _check_decisions(
         is_built_in = isinstance(callback, EarlyStopping | KeepBest)
         metric = watched(callback.metric, history) if is_built_in else None
         if earlier is not None:
-            has_decided = earlier["keeps"] or earlier["stopped_at"] not in (
-                None,
-                run.settings.steps,
-            )
+            has_stopped = earlier["stopped_at"] not in (None, run.settings.steps)
+            has_decided = earlier["keeps"] or has_stopped
             if metric and has_decided and metric not in earlier["reads"]:
                 scoring_changes.refuse(folder, entry, f"it watches {metric} now")
             continue
@@ -188,8 +187,7 @@ def _save(
         return
     storage.write_whole(folder / scoring_changes.FIRST, json.dumps(plan.first))
     workdir.write_json(folder / callback_record.FILE, scoring_changes.INCOMPLETE)
-    text = "".join(json.dumps(with_null(each)) + "\n" for each in store.records)
-    storage.write_whole(folder / "metrics.jsonl", text)
+    write_records(folder / "metrics.jsonl", store.records)
     for name, each in lines.items():
         each.save(folder, name)
     outdated = [folder / workdir.TRAINING_LOSS, *folder.glob("plots/*.png")]

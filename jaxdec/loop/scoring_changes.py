@@ -23,9 +23,8 @@ from jaxdec.workdir import best, workdir
 
 # The run's "identity", "callbacks", "records" and "summary" as training left them, and "has_best".
 FIRST = "first_scoring.json"
-INCOMPLETE = {
-    "is_incomplete": True
-}  # callbacks.json holds this while the other files are replaced.
+# callbacks.json holds this while the other files are replaced.
+INCOMPLETE = {"is_incomplete": True}
 
 
 class Plan(NamedTuple):

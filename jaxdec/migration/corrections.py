@@ -6,6 +6,7 @@ from jaxdec import storage
 from jaxdec.config import factories
 from jaxdec.errors import ConfigError, print_warning
 from jaxdec.migration.runs import predates_descriptions
+from jaxdec.run.evaluation.evaluate import logged_prefix
 from jaxdec.run.run import Run
 from jaxdec.workdir import lock, workdir
 from jaxdec.workdir.state import NODE
@@ -26,7 +27,7 @@ def of_run(run: Run) -> list[str]:
     has_shares = settings.config.node_microbatches is not None
     is_default = not settings.recalibrate_batches and settings.participation == 1
     applies = {
-        "test batches": is_recut and bool(run.evaluator.other_than_means),
+        "test batches": is_recut and run.evaluator.other_than_means,
         "eval_examples": is_subset or (most and dataset.own_test_sets),
         "the nodes' weights": settings.has_masses and program.masses is not None,
         "unequal shares": has_shares and (named.gossips or named.delayed),
@@ -44,8 +45,8 @@ def curves(run: Run) -> tuple[str, ...]:
     replaced_weights = program.recalibrate_batches and program.objective.without_batches
     if replaced_weights or (dataset.own_test_sets and run.settings.engine == "host"):
         return *trained, "eval/"
-    sets = (f"{name}/" if name else "" for name in (*dataset.test_sets, *dataset.own_test_sets))
-    return *trained, *(f"eval/{x}{name}" for x in sets for name in run.evaluator.other_than_means)
+    prefixes = map(logged_prefix, (*dataset.test_sets, *dataset.own_test_sets))
+    return *trained, *(x + name for x in prefixes for name in run.evaluator.other_than_means)
 
 
 def is_old(folder: storage.Path) -> bool:

@@ -36,8 +36,7 @@ def save(
     with storage.as_checkpoint_error(f"creating {folder / 'code'}"):
         (folder / "code").mkdir(exist_ok=True)
     path = folder / "code" / f"{_hash(text.encode())}.json"
-    with storage.as_checkpoint_error(f"writing {path}"):
-        storage.write_atomically(path, text.encode(), is_private=True)
+    storage.write_whole(path, text, is_private=True)
     return path
 
 

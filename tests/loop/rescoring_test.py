@@ -129,10 +129,10 @@ def test_a_callback_that_takes_all_metrics_depends_on_each(tmp_path):
 def test_an_interrupted_scoring_is_repeated(trained, folder):
     usual = dict(callbacks=LOGGERS, scores=lambda w: {"final": w})
 
-    def full(target, *arguments, write=storage.write_atomically):
+    def full(target, *arguments, write=storage.write_atomically, **options):
         if target.name == "fingerprint.json":
             raise OSError("No space left on device")
-        write(target, *arguments)
+        write(target, *arguments, **options)
 
     with mock.patch.object(storage, "write_atomically", full), pytest.raises(CheckpointError):
         again(folder, test=-X, **usual)

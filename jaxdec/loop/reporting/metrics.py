@@ -250,7 +250,7 @@ class RunLog:
         with as_checkpoint_error(f"writing {self._folder}"):
             self._mirror = self._outputs.enter_context(storage.Mirror(self._folder))
             path = self._mirror.folder / "metrics.jsonl"
-            write_whole(path, "".join(json.dumps(with_null(each)) + "\n" for each in self.history))
+            write_records(path, self.history)
             # Unbuffered, so that a write fails at its own step, and closing does not repeat it.
             self._file, self._events = (
                 self._outputs.enter_context(open(each, "ab", buffering=0))  # noqa: SIM115
@@ -504,6 +504,11 @@ def history_of(records: Iterable[Mapping[str, Any]]) -> dict[str, dict[int, Any]
             if name not in ("step", *MARKS):
                 history.setdefault(name, {})[record["step"]] = value
     return history
+
+
+def write_records(path: storage.Path, records: Iterable[Mapping[str, Any]]) -> None:
+    """Replaces a metrics.jsonl with `records`."""
+    write_whole(path, "".join(json.dumps(with_null(each)) + "\n" for each in records))
 
 
 def comparable(record: dict[str, Any]) -> dict[str, Any]:

@@ -374,10 +374,14 @@ def with_node_means(
     return {f"{name}_nodes": x for name, x in of_nodes.items()} | means
 
 
+def logged_prefix(test_set: str) -> str:
+    """Returns the prefix of a test set's metrics in the log. The default set has the name ""."""
+    return f"eval/{test_set}/" if test_set else "eval/"
+
+
 def with_logged_names(test_set: str, metrics: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
     """Returns the metrics of a test set under the names with which they are logged."""
-    prefix = f"eval/{test_set}/" if test_set else "eval/"
-    return {prefix + name: value for name, value in metrics.items()}
+    return {logged_prefix(test_set) + name: value for name, value in metrics.items()}
 
 
 def mean_of_nodes(
