@@ -71,7 +71,8 @@ class Finished(NamedTuple):
 def _corrected(run: Run, old: Identity) -> list[Difference]:
     """Returns a difference if a saved run has metrics that jaxdec now computes in another way."""
     curves = corrections.curves(run) if old.rules < record.RULES else ()
-    return [Difference("evaluation", "jaxdec's scoring", curves=curves)] if curves else []
+    text = "how jaxdec computes the metrics (see the changelog)"
+    return [Difference("evaluation", text, curves=curves)] if curves else []
 
 
 def check_finished(run: Run, folder: storage.Path, store: _WorkdirCopies) -> Finished | None:

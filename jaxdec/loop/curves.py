@@ -1,4 +1,4 @@
-"""Tells which curves of a log still mean what a run would log under their names."""
+"""Finds the curves of a saved log that an edit of the metrics or callbacks has made stale."""
 
 import re
 from collections.abc import Collection, Sequence
@@ -35,7 +35,7 @@ def doubts(
     same: Collection[Entry],
     others: Collection[Entry],
 ) -> Doubts:
-    """Finds the curves of a log that cannot be vouched for.
+    """Finds the curves of a log that may be stale.
 
     Args:
       records: The log.

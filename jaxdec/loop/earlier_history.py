@@ -1,4 +1,4 @@
-"""Gives a run that trains another one further the curves of the steps before its `restore`."""
+"""Copies the logged metrics of the run that `restore` names into the run that continues it."""
 
 from typing import Any
 

@@ -103,7 +103,7 @@ class Evaluator:
 
     @property
     def other_than_means(self) -> list[str]:
-        """The names of the test metrics that are no means over the examples."""
+        """The names of the test metrics that are not means over the examples."""
         pooling = self._kinds.pooling
         return sorted(self._kinds.coupled.union(pooling.names if pooling else ()))
 
