@@ -15,7 +15,9 @@ from jaxdec.models import blocks
 from jaxdec.planning.audit import targets
 from jaxdec.studies import sweep_runs
 from jaxdec.tools import check
-from jaxdec.xla import flops, per_node, streams
+from jaxdec.xla.scheduling import streams
+from jaxdec.xla.simulation import per_node
+from jaxdec.xla.tracing import flops
 from tests.support import runs
 
 

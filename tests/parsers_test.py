@@ -16,7 +16,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.planning.audit import targets
 from jaxdec.planning.runtime import profile, traces
 from jaxdec.runtime_model.network import LEAST_USUAL_RATE
-from jaxdec.xla import hlo
+from jaxdec.xla.compiled import hlo
 from tests.support.hlo_samples import GPU, TPU, TPU_LOOP
 
 quick = settings(

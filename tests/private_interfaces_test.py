@@ -19,7 +19,9 @@ import jaxdec
 from jaxdec.gossip import stack_inspection
 from jaxdec.models import attention
 from jaxdec.run import schedules
-from jaxdec.xla import cudnn, internals, node_vmap, passes
+from jaxdec.xla import internals, passes
+from jaxdec.xla.gpu import cudnn
+from jaxdec.xla.simulation import node_vmap
 from tests.support.bytecode import renamed
 
 pytestmark = pytest.mark.oldest

@@ -28,7 +28,7 @@ import jaxdec
 from experiments.cost import timing
 from experiments.study import markdown, report
 from jaxdec import models
-from jaxdec.xla.per_node import cores
+from jaxdec.xla.simulation.per_node import cores
 
 STARTS = 2  # Times vary by about 10 % between process starts.
 ROUNDS = 10

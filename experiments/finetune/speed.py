@@ -166,7 +166,7 @@ def main(rounds: int) -> None:
     from experiments.finetune import pairs
     from experiments.study import report, write_lines
     from jaxdec.config import factories
-    from jaxdec.xla.per_node import cores
+    from jaxdec.xla.simulation.per_node import cores
 
     processor = re.search(r"model name\s*: (.*)", pathlib.Path("/proc/cpuinfo").read_text())
     lines, hardware = [], f"{cores()} cores ({processor[1] if processor else 'unnamed'})"

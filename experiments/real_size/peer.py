@@ -16,7 +16,7 @@ from typing import Any
 
 import psutil
 
-from jaxdec.xla import memory
+from jaxdec.xla.cpu import memory
 
 
 def main(record: str, step_seconds: float, flags: list[str]) -> None:

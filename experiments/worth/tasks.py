@@ -16,7 +16,7 @@ from configs import finetune, pretrain
 from experiments.finetune import pairs
 from jaxdec import Gossip, algorithms, topology
 from jaxdec.run.build import model_of
-from jaxdec.xla.jaxprs import work_of
+from jaxdec.xla.tracing.jaxprs import work_of
 
 Flags = dict[str, Any]  # The values of --config.FIELD by field.
 

@@ -9,7 +9,7 @@ import optax
 
 from jaxdec._typing import PyTree
 from jaxdec.gossip import Gossip, stack_inspection, stacked, wire
-from jaxdec.xla import replicated
+from jaxdec.xla.tracing import replicated
 
 Decay = Literal["all", "matrices"]
 Order = Literal["awc", "atc"]

@@ -14,7 +14,7 @@ from jaxdec.algorithms.averaging import divided_by_weight, mean_gradients, mean_
 from jaxdec.algorithms.keywords import NODE_KEY, STEP
 from jaxdec.errors import warn
 from jaxdec.gossip import Gossip, rows, stacked
-from jaxdec.xla import step_check
+from jaxdec.xla.tracing import step_check
 
 _FREEZE = (
     "freeze parameters outside the all-reduce, as in optax.multi_transform({'trained': "

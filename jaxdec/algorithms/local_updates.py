@@ -15,7 +15,7 @@ import optax
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import blocks
 from jaxdec.gossip import stack_inspection, stacked
-from jaxdec.xla import replicated
+from jaxdec.xla.tracing import replicated
 
 MAX_PERIOD = 10**7  # `SyncSchedule.phases` has an entry for each step of a period.
 

@@ -18,7 +18,10 @@ from jaxdec.config.settings import Settings
 from jaxdec.gossip import Gossip
 from jaxdec.topology import Topology
 from jaxdec.topology.core import most_exchanges
-from jaxdec.xla import compiler, cpu_effort, determinism, early_send, streams
+from jaxdec.xla import compiler
+from jaxdec.xla.calls import determinism
+from jaxdec.xla.cpu import cpu_effort
+from jaxdec.xla.scheduling import early_send, streams
 
 
 def make_gossip(

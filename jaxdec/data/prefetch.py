@@ -35,7 +35,7 @@ from jaxdec._typing import PyTree
 from jaxdec.data import workers
 from jaxdec.data.normalize import columns
 from jaxdec.errors import ConfigError
-from jaxdec.xla import per_node
+from jaxdec.xla.simulation import per_node
 
 with epy.lazy_imports():
     import grain

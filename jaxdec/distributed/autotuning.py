@@ -11,7 +11,8 @@ from typing import Any
 import jax
 
 from jaxdec.distributed import gpus
-from jaxdec.xla import cache, flags
+from jaxdec.xla import flags
+from jaxdec.xla.calls import cache
 
 # Those properties as CUdevice_attribute: the clock, the cores, the memory's clock and bus width,
 # the L2 cache, and both parts of the compute capability.

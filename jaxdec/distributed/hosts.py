@@ -27,7 +27,8 @@ from jaxdec.distributed.control_sockets import (
 from jaxdec.distributed.launchers import LAUNCHED, LOOPBACK, Job, listening_address
 from jaxdec.distributed.watchdog import MainThread
 from jaxdec.errors import EXIT_CODES, HostsError, TrainingInterruptedError, exit_code, print_warning
-from jaxdec.xla import cache, flags, internals
+from jaxdec.xla import flags, internals
+from jaxdec.xla.calls import cache
 
 with epy.lazy_imports():
     import orbax.checkpoint as ocp

@@ -17,8 +17,9 @@ from jaxdec import nodes
 from jaxdec._arrays import default_device
 from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import is_key
-from jaxdec.xla import compiler, determinism
-from jaxdec.xla.dispatch import PhasedJit
+from jaxdec.xla import compiler
+from jaxdec.xla.calls import determinism
+from jaxdec.xla.calls.dispatch import PhasedJit
 
 REPLICATED = PartitionSpec()
 # The copies of device arrays that are in use, by the original's id and the copy's sharding.

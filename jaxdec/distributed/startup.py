@@ -12,7 +12,8 @@ from jaxdec.distributed import autotuning, engine_table, hosts, launchers, world
 from jaxdec.distributed.gpus import claim_among_equals
 from jaxdec.distributed.launchers import Job
 from jaxdec.errors import HostsError, PeerTimeoutError
-from jaxdec.xla import platforms, streams
+from jaxdec.xla import platforms
+from jaxdec.xla.scheduling import streams
 
 
 @contextlib.contextmanager

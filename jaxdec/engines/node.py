@@ -23,7 +23,7 @@ from jaxdec.run.program import Program
 from jaxdec.run.tasks.assignments import ASSIGNED
 from jaxdec.run.tasks.objective import WEIGHT
 from jaxdec.workdir.state import NODE, TrainState
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 
 class NodeModel(NamedTuple):

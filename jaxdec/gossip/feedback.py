@@ -19,7 +19,7 @@ from jaxdec.gossip import magnitudes, rows, slices, stages, wire
 from jaxdec.gossip.gossip import Gossip, check_floating
 from jaxdec.gossip.packing import partition_leaves
 from jaxdec.gossip.rows import Arrays, Axes
-from jaxdec.xla import overlap, streams
+from jaxdec.xla.scheduling import overlap, streams
 
 # Fields of the states in `algorithms`, for code that knows only the names of arrays.
 ERRORS, UNSENT, LOOK_AHEAD = "gradient_errors", "unsent_step", "look_ahead_step"

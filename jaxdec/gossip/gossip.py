@@ -20,7 +20,7 @@ from jaxdec.gossip import edges, mixing, permute, selection, slices, stack_inspe
 from jaxdec.gossip.packing import by_shard, on_own_rows, pack, spare_axes
 from jaxdec.gossip.permute import Links, PermuteLink, axis_size, links_of, mixed_messages
 from jaxdec.topology import Topology, blocks, consensus, functions
-from jaxdec.xla import streams
+from jaxdec.xla.scheduling import streams
 
 FEW_BITS = {"int2": 2, "int4": 4}
 # The `jax.named_scope` of a round on a graph that is only column-stochastic.

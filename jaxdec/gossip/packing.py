@@ -10,7 +10,7 @@ import numpy as np
 from jax import lax
 
 from jaxdec._typing import PyTree
-from jaxdec.xla import streams
+from jaxdec.xla.scheduling import streams
 
 
 def map_leaves(

@@ -14,7 +14,7 @@ from jaxdec.gossip import shared_devices
 from jaxdec.gossip.packing import in_shares
 from jaxdec.gossip.wire import Format
 from jaxdec.topology.core import Round
-from jaxdec.xla import streams
+from jaxdec.xla.scheduling import streams
 
 
 def exchange(x: jax.Array, source: tuple[int, ...], axis_name: str) -> jax.Array:

@@ -28,7 +28,7 @@ from jaxdec.gossip import permute, rows, wire
 from jaxdec.gossip.gossip import Gossip, check_floating
 from jaxdec.gossip.rows import Arrays, Axes
 from jaxdec.topology.core import GIVEN_TOLERANCE, Exchange, Topology
-from jaxdec.xla import overlap, streams
+from jaxdec.xla.scheduling import overlap, streams
 
 
 class ReferenceLink(NamedTuple):
@@ -212,7 +212,7 @@ _Messages = tuple[Arrays, jax.Array]  # Each group's message for each link, and 
 
 @dataclasses.dataclass(frozen=True)
 class _Stages:
-    """The `stages` of `exchange` on one device. `xla.early_send` puts barriers between them."""
+    """The `stages` of `exchange` on one device. `early_send` puts barriers between them."""
 
     links: Sequence[ReferenceLink]
     form: rows.RowFormat

@@ -14,7 +14,7 @@ from jax.extend import core
 from jaxdec._typing import PyTree
 from jaxdec.errors import warn
 from jaxdec.topology import Topology
-from jaxdec.xla.jaxprs import walk
+from jaxdec.xla.tracing.jaxprs import walk
 
 
 class SelectionOptions(Protocol):

@@ -13,7 +13,7 @@ from jax import lax
 
 from jaxdec.gossip import wire
 from jaxdec.gossip.packing import on_own_rows
-from jaxdec.xla import streams
+from jaxdec.xla.scheduling import streams
 
 # An array with fewer entries per node is not worth slicing, and is summed by an all-reduce.
 SMALLEST = 16

@@ -22,7 +22,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jaxdec.xla.replicated import divergent_exchange
+from jaxdec.xla.tracing.replicated import divergent_exchange
 
 
 def completed_steps() -> jax.Array | None:

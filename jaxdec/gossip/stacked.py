@@ -20,7 +20,9 @@ from jaxdec._typing import PyTree
 from jaxdec.gossip import stack_inspection, stages, wire
 from jaxdec.gossip.gossip import Gossip, OnShards, check_floating
 from jaxdec.gossip.packing import spare_axes
-from jaxdec.xla import hlo, overlap, step_check
+from jaxdec.xla.compiled import hlo
+from jaxdec.xla.scheduling import overlap
+from jaxdec.xla.tracing import step_check
 
 Arrays = list[jax.Array]
 Kind = Literal["plain", "references", "all-reduce"]

@@ -10,7 +10,7 @@ from jax.experimental.xla_metadata import set_xla_metadata
 from jaxdec.gossip import stacked
 from jaxdec.gossip.buffers import Buffers, Mixer
 from jaxdec.gossip.stacked import Arrays
-from jaxdec.xla import node_vmap
+from jaxdec.xla.simulation import node_vmap
 
 
 class StackedMixer(Mixer):

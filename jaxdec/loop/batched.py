@@ -22,9 +22,10 @@ from jaxdec.run.run import Run
 from jaxdec.run.run_data import RunData
 from jaxdec.run.run_traffic import Traffic
 from jaxdec.workdir.state import AXES, TrainState
-from jaxdec.xla import determinism, donation, internals
-from jaxdec.xla.per_node import SimulatedFunction
-from jaxdec.xla.shared_rounds import SharedRounds
+from jaxdec.xla import internals
+from jaxdec.xla.calls import determinism, donation
+from jaxdec.xla.simulation.per_node import SimulatedFunction
+from jaxdec.xla.simulation.shared_rounds import SharedRounds
 
 # Returns a program's algorithm with another learning rate, which may be traced.
 WithRate = Callable[[Program, Any], Algorithm]

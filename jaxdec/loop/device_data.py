@@ -17,7 +17,7 @@ from jaxdec.loop.reporting.throughput import count_tokens
 from jaxdec.run import device_memory
 from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.run import Run
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 PASS = "data_on_device"
 MAX_SHARE = 0.5  # Of the memory that a step leaves free. Evaluations need some too.

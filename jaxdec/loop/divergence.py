@@ -14,7 +14,7 @@ from jaxdec.identity import traces
 from jaxdec.loop.reporting.metrics import MUST_BE_FINITE, failed_nodes, not_finite
 from jaxdec.run.program import Program
 from jaxdec.workdir.array_names import named_leaves
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 MAX_IN_A_ROW = 10  # A run ends when this many consecutive steps of one node have failed.
 

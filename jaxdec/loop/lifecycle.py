@@ -53,7 +53,7 @@ from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.workdir import best, workdir
 from jaxdec.workdir.checkpoint import Checkpoints
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 # Accuracy suffers if Adam's second moment averages over fewer labels than this.
 FEW = 2000

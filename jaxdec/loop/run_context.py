@@ -35,7 +35,7 @@ from jaxdec.run.run_data import RunData
 from jaxdec.storage import as_checkpoint_error
 from jaxdec.workdir.checkpoint import Checkpoints, InMemory, Window
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla import cache
+from jaxdec.xla.calls import cache
 
 DATA_SECONDS = 2.0  # After SIGTERM, a run waits this long for its next batch.
 JAX_MIN_COMPILE_SECONDS = 1.0  # By default, JAX caches only programs that took this long.

@@ -20,10 +20,10 @@ from jaxdec.loop.reporter import intervals
 from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
 from jaxdec.workdir.state import AXES, TrainState
-from jaxdec.xla import footprint
-from jaxdec.xla.dispatch import PhasedJit
-from jaxdec.xla.per_node import SimulatedFunction
-from jaxdec.xla.small_programs import SmallProgram
+from jaxdec.xla.calls.dispatch import PhasedJit
+from jaxdec.xla.compiled import footprint
+from jaxdec.xla.simulation.per_node import SimulatedFunction
+from jaxdec.xla.simulation.small_programs import SmallProgram
 
 CALL_SECONDS = 0.25  # The time that a call should take at most.
 

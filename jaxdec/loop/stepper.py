@@ -21,7 +21,7 @@ from jaxdec.run import device_memory, execution
 from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.train_step import TrainStep
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 
 class Stepper:

@@ -30,7 +30,7 @@ from jaxdec.workdir.checkpoint import (
 )
 from jaxdec.workdir.state import TrainState
 from jaxdec.workdir.stored import Saved
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 Note = Callable[[str], None]
 

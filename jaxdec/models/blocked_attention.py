@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
-from jaxdec.xla import flops
+from jaxdec.xla.tracing import flops
 
 # Small blocks skip more of a packed row, and large ones need fewer turns of the loop.
 MIN_BLOCK, MAX_BLOCK = 128, 512

@@ -19,7 +19,7 @@ from jaxdec.models.adapters.base import Use
 from jaxdec.models.adapters.container import ContainerAdapter
 from jaxdec.models.adapters.flax_nnx import NnxAdapter
 from jaxdec.models.pure import Pure, take_apart
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 
 def is_builder(model: Any) -> bool:

@@ -7,7 +7,7 @@ from typing import Any
 import jax
 from flax import nnx
 
-from jaxdec.xla.overlap import after
+from jaxdec.xla.scheduling.overlap import after
 
 
 def remat(call: Callable[..., jax.Array]) -> Callable[..., jax.Array]:

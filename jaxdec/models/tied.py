@@ -5,7 +5,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jaxdec.xla.overlap import after
+from jaxdec.xla.scheduling.overlap import after
 
 
 @jax.custom_vjp

@@ -20,20 +20,14 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 from jaxdec._typing import PyTree
 from jaxdec.gossip import shared_devices
 from jaxdec.nodes import stacking
-from jaxdec.xla import (
-    compiler,
-    cudnn,
-    device_order,
-    in_place,
-    kernel_gradients,
-    overlap,
-    passes,
-    per_device,
-    replicated,
-    streams,
-)
-from jaxdec.xla.dispatch import PhasedJit, bind_keywords
-from jaxdec.xla.per_node import SimulatedFunction
+from jaxdec.xla import compiler, device_order, passes
+from jaxdec.xla.calls import in_place
+from jaxdec.xla.calls.dispatch import PhasedJit, bind_keywords
+from jaxdec.xla.gpu import cudnn, kernel_gradients
+from jaxdec.xla.scheduling import overlap, streams
+from jaxdec.xla.simulation import per_device
+from jaxdec.xla.simulation.per_node import SimulatedFunction
+from jaxdec.xla.tracing import replicated
 
 __all__ = ["make_mesh", "mean", "on_mesh", "shard", "simulate", "stack", "xla_options"]
 

@@ -30,22 +30,14 @@ from jaxdec.nodes import stacking, step_arguments, xla_options
 from jaxdec.nodes.stacking import on_device
 from jaxdec.topology import Topology
 from jaxdec.topology.core import most_exchanges
-from jaxdec.xla import (
-    cache,
-    cudnn,
-    donation,
-    in_place,
-    internals,
-    jaxpr_edit,
-    node_vmap,
-    overlap,
-    passes,
-    static_leaves,
-    step_check,
-    streams,
-    traffic,
-)
-from jaxdec.xla.dispatch import explaining_deleted
+from jaxdec.xla import internals, passes
+from jaxdec.xla.calls import cache, donation, in_place, static_leaves
+from jaxdec.xla.calls.dispatch import explaining_deleted
+from jaxdec.xla.compiled import traffic
+from jaxdec.xla.gpu import cudnn
+from jaxdec.xla.scheduling import overlap, streams
+from jaxdec.xla.simulation import node_vmap
+from jaxdec.xla.tracing import jaxpr_edit, step_check
 
 _NODE = ("node",)
 _CALL_FROM_PYTHON = "call it from Python, and move the computation around it into train_step"

@@ -12,7 +12,7 @@ from jax.tree_util import KeyPath, keystr
 
 from jaxdec._arrays import is_key
 from jaxdec.nodes import stacking
-from jaxdec.xla import replicated
+from jaxdec.xla.tracing import replicated
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]  # Those after the state, and the keywords.
 

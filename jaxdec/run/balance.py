@@ -23,7 +23,8 @@ from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.run.run_data import RunData
 from jaxdec.run.shares import Shares, fastest_counts
-from jaxdec.xla import determinism, footprint
+from jaxdec.xla.calls import determinism
+from jaxdec.xla.compiled import footprint
 
 MEASURED = "measured"
 # A change is only made or advised if it brings a step to this fraction of its time.

@@ -43,7 +43,7 @@ from jaxdec.run.tasks.objective import WEIGHT, Objective
 from jaxdec.run.tasks.tracing import make_objective
 from jaxdec.run.tasks.used_columns import columns_read
 from jaxdec.topology import isolated
-from jaxdec.xla import cpu_effort
+from jaxdec.xla.cpu import cpu_effort
 
 
 def build(

@@ -26,11 +26,12 @@ from jaxdec.run.gradient import make_gradient
 from jaxdec.run.program import Program, weight_bytes
 from jaxdec.run.run import Run
 from jaxdec.workdir.state import state_shapes
-from jaxdec.xla import cache, determinism, internals
-from jaxdec.xla.dispatch import PhasedJit
-from jaxdec.xla.footprint import buffers, peak
-from jaxdec.xla.per_node import SimulatedFunction
+from jaxdec.xla import internals
+from jaxdec.xla.calls import cache, determinism
+from jaxdec.xla.calls.dispatch import PhasedJit
+from jaxdec.xla.compiled.footprint import buffers, peak
 from jaxdec.xla.platforms import host_device
+from jaxdec.xla.simulation.per_node import SimulatedFunction
 
 FRACTION = "XLA_CLIENT_MEM_FRACTION"  # The share of a GPU's memory that JAX takes.
 _DEPRECATED_FRACTION = "XLA_PYTHON_CLIENT_MEM_FRACTION"

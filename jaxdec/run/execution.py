@@ -9,9 +9,9 @@ import numpy as np
 from jaxdec._arrays import tree_bytes
 from jaxdec.run.program import Program, weight_bytes
 from jaxdec.run.run_data import RunData
-from jaxdec.xla.dispatch import PhasedJit
-from jaxdec.xla.jaxprs import has_convolution, work_of
-from jaxdec.xla.per_node import SimulatedFunction
+from jaxdec.xla.calls.dispatch import PhasedJit
+from jaxdec.xla.simulation.per_node import SimulatedFunction
+from jaxdec.xla.tracing.jaxprs import has_convolution, work_of
 
 MIN_LOOP_STEPS = 8  # If fewer batches fit into a call, the cost of a call no longer matters.
 # The most weights of all nodes that a tape, or the runs of a study on a CPU, hold several times.

@@ -19,8 +19,8 @@ from jaxdec.run.tasks import loss_scale
 from jaxdec.run.tasks.assignments import ASSIGNED, StateWithAssignments, no_changes
 from jaxdec.run.tasks.objective import REPORTED, WEIGHT, Metrics, Objective
 from jaxdec.workdir import scale_state
-from jaxdec.xla import hlo
-from jaxdec.xla.overlap import after
+from jaxdec.xla.compiled import hlo
+from jaxdec.xla.scheduling.overlap import after
 
 # The entry of a gradient's metrics with the minimized value, which may differ from "loss".
 VALUE = "__value__"

@@ -8,7 +8,7 @@ from jaxdec._typing import PyTree
 from jaxdec.distributed.placement import Placement
 from jaxdec.gossip import wire
 from jaxdec.models.pure import Pure
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 
 def params_initializer(model: Pure, placement: Placement, specs: PyTree) -> jax.stages.Wrapped:

@@ -19,7 +19,7 @@ from jaxdec.models.adapters.base import by_name, replace_leaves
 from jaxdec.run import plateau
 from jaxdec.run.program import Program
 from jaxdec.topology import isolated
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 # (optimizer state, logged loss) → optimizer state. The state may be stacked over nodes.
 Follow = Callable[[PyTree, float], PyTree]

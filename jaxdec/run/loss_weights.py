@@ -27,7 +27,7 @@ from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.run.tasks.objective import WEIGHT
 from jaxdec.workdir import checkpoint, stored, workdir
-from jaxdec.xla.jaxprs import GATHERS
+from jaxdec.xla.tracing.jaxprs import GATHERS
 
 FILE = "loss_weights.json"  # The weights with which a run begins.
 REVISION = "loss_weights"  # The entry of a checkpoint's log with the state of their revision.

@@ -20,8 +20,8 @@ from jaxdec.distributed.placement import Placement
 from jaxdec.gossip.packing import unravel
 from jaxdec.run.step import NodeStep
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla import determinism
-from jaxdec.xla.dispatch import PhasedJit
+from jaxdec.xla.calls import determinism
+from jaxdec.xla.calls.dispatch import PhasedJit
 
 PASS = "packed_state"
 # A longer vector stays apart, because its copies would cost memory and time.

@@ -18,7 +18,7 @@ from jaxdec.run.program import Program
 from jaxdec.run.step import make_node_step
 from jaxdec.topology import isolated
 from jaxdec.workdir.state import AXES, TrainState
-from jaxdec.xla.dispatch import PhasedJit
+from jaxdec.xla.calls.dispatch import PhasedJit
 
 ALONE = Gossip(isolated(1))
 

@@ -15,8 +15,8 @@ import optax
 from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import by_name, pick_leaves, replace_leaves
 from jaxdec.xla import internals
-from jaxdec.xla.jaxpr_edit import as_function
-from jaxdec.xla.jaxprs import is_collective, walk
+from jaxdec.xla.tracing.jaxpr_edit import as_function
+from jaxdec.xla.tracing.jaxprs import is_collective, walk
 
 Update = Callable[..., tuple[PyTree, PyTree]]
 Schedules = dict[str, jax.Array]  # The arrays of all `ReduceLROnPlateauState`s, by their names.

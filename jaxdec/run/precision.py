@@ -12,7 +12,7 @@ from jaxdec.errors import warn
 from jaxdec.models import blocks
 from jaxdec.run.tasks import loss_scale
 from jaxdec.run.tasks.objective import Objective
-from jaxdec.xla.jaxprs import outputs_of, walk
+from jaxdec.xla.tracing.jaxprs import outputs_of, walk
 
 
 def lacks_bfloat16(device: jax.Device) -> bool:

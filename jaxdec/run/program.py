@@ -34,8 +34,9 @@ from jaxdec.run.train_step import TrainStep
 from jaxdec.topology import Topology
 from jaxdec.workdir import array_names, evaluation_point, scale_state
 from jaxdec.workdir.state import AXES, TrainState, state_shapes
-from jaxdec.xla import compiler, overlap
-from jaxdec.xla.dispatch import PhasedJit
+from jaxdec.xla import compiler
+from jaxdec.xla.calls.dispatch import PhasedJit
+from jaxdec.xla.scheduling import overlap
 
 RECALIBRATE_BATCHES = 10
 

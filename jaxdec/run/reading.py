@@ -11,7 +11,7 @@ from jaxdec.data import prefetch
 from jaxdec.data.dataset import in_whole
 from jaxdec.data.vision.stored_images import Crop, StoredImages
 from jaxdec.distributed import launchers
-from jaxdec.xla import per_node
+from jaxdec.xla.simulation import per_node
 
 # Each worker takes a few hundred megabytes, and a container may see far more cores than it gets.
 MAX_WORKERS_PER_DEVICE = 16

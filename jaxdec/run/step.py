@@ -19,7 +19,7 @@ from jaxdec.run.shares import Shares
 from jaxdec.run.tasks.assignments import ASSIGNED
 from jaxdec.run.tasks.objective import MODEL_STATE, WEIGHT, MeshObjective, Objective
 from jaxdec.workdir.state import NODE, TrainState
-from jaxdec.xla.sequential import with_sequential_products
+from jaxdec.xla.scheduling.sequential import with_sequential_products
 
 # (state, batch, frozen, phase=) → (state, metrics) for one node.
 NodeStep = Callable[..., tuple[TrainState, dict[str, jax.Array]]]

@@ -13,8 +13,8 @@ from jaxdec.distributed.placement import REPLICATED, Placement
 from jaxdec.run.optimizer.dynamic_rounds import DynamicRounds
 from jaxdec.run.packed_state import PackedState, Packing
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla.dispatch import PhasedJit
-from jaxdec.xla.per_node import SimulatedFunction
+from jaxdec.xla.calls.dispatch import PhasedJit
+from jaxdec.xla.simulation.per_node import SimulatedFunction
 
 
 class TrainStep:

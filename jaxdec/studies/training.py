@@ -28,7 +28,7 @@ from jaxdec.studies.outcome import RATE, SPLIT, Outcome
 from jaxdec.studies.variants import Variant, replayable
 from jaxdec.trainer import arguments
 from jaxdec.workdir.workdir import has_begun, has_ended
-from jaxdec.xla import meshless
+from jaxdec.xla.calls import meshless
 
 
 @meshless.entry_point

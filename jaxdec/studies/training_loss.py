@@ -23,7 +23,7 @@ from jaxdec.run.run import Run
 from jaxdec.run.tasks.objective import REPORTED, WEIGHT
 from jaxdec.studies.outcome import TRAINING_LOSS
 from jaxdec.workdir import workdir
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 EXAMPLES, MAX_STEPS = 2048, 64  # The sample consists of the batches of the first steps.
 

@@ -56,7 +56,8 @@ from jaxdec.run.run import Run
 from jaxdec.run.train_step import TrainStep
 from jaxdec.tools import check_disks, check_steps, command
 from jaxdec.trainer.experiment import Experiment
-from jaxdec.xla import compiler, per_node
+from jaxdec.xla import compiler
+from jaxdec.xla.simulation import per_node
 
 Exchange = Callable[[jax.Array], jax.Array]
 PACKAGES = (

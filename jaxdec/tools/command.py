@@ -31,7 +31,8 @@ from jaxdec.errors import (
 from jaxdec.tools import config_file, usage
 from jaxdec.tools.config_flags import split
 from jaxdec.trainer import epochs
-from jaxdec.xla import cache, platforms
+from jaxdec.xla import platforms
+from jaxdec.xla.calls import cache
 
 CONFIG = config_flags.DEFINE_config_file("config", None, "A config file, recipe or workdir.")
 WORKDIR = flags.DEFINE_string("workdir", None, "Folder for the run's outputs.")

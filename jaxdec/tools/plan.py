@@ -48,7 +48,7 @@ from jaxdec.run.build import build, objective_of
 from jaxdec.runtime_model.compute import Compute
 from jaxdec.tools import command, config_file, config_flags
 from jaxdec.topology import complete
-from jaxdec.xla import flops
+from jaxdec.xla.tracing import flops
 
 PROFILE = flags.DEFINE_string("profile", None, "The JSON profile of the cluster and the model.")
 NODES = flags.DEFINE_list("nodes", None, "Numbers of nodes to plan for; defaults to config.nodes.")

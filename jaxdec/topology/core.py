@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdec import limits
-from jaxdec.xla.watched_step import WatchedStep
+from jaxdec.xla.calls.watched_step import WatchedStep
 
 TOLERANCE = 1e-9
 # The tolerance for user-supplied weights, which may have been rounded to float32.

@@ -25,7 +25,7 @@ from jaxdec.topology.labels import are_positions, in_order
 from jaxdec.trainer.epochs import steps_for
 from jaxdec.trainer.open_fields import config_for_workdir
 from jaxdec.workdir.base_model import with_pinned_revision
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 
 @dataclasses.dataclass(frozen=True)

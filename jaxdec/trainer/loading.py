@@ -29,7 +29,7 @@ from jaxdec.workdir.frozen_files import has_frozen, read_frozen
 from jaxdec.workdir.stored import StoredState
 from jaxdec.workdir.stored_arrays import mean_of
 from jaxdec.workdir.workdir import saved_config, split_path
-from jaxdec.xla import meshless
+from jaxdec.xla.calls import meshless
 
 
 @meshless.entry_point

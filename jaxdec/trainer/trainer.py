@@ -35,7 +35,7 @@ from jaxdec.trainer.experiment import Experiment
 from jaxdec.trainer.open_fields import config_for_workdir
 from jaxdec.workdir import lock, stored, workdir
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla import determinism, meshless
+from jaxdec.xla.calls import determinism, meshless
 
 
 @meshless.entry_point

@@ -7,7 +7,7 @@ import json
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
-from jaxdec.xla import cache
+from jaxdec.xla.calls import cache
 
 Options = dict[str, Any]
 

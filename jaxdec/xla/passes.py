@@ -9,7 +9,7 @@ import jax
 from jax.extend import core
 
 from jaxdec import errors
-from jaxdec.xla.jaxprs import first_unknown
+from jaxdec.xla.tracing.jaxprs import first_unknown
 
 NAMES = (
     "cpu_rewrites",

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
-from jaxdec.xla import memory
+from jaxdec.xla.cpu import memory
 
 if TYPE_CHECKING:
     import jax

@@ -13,7 +13,7 @@ import jaxdec
 from jaxdec.models.adapters.base import by_name
 from jaxdec.models.lora import LoraAdapter
 from jaxdec.run.build import build
-from jaxdec.xla.jaxprs import walk
+from jaxdec.xla.tracing.jaxprs import walk
 from tests.references.algorithms import orthogonalized
 
 ALONE = jaxdec.Gossip(jaxdec.topology.isolated(1))

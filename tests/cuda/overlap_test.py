@@ -12,7 +12,7 @@ import jaxdec
 from configs import llama, pretrain
 from jaxdec.planning.audit import AHEAD_OF_TIME, audit, audit_run, build_for, schedule, targets
 from jaxdec.planning.audit.report import to_json
-from jaxdec.xla import hlo
+from jaxdec.xla.compiled import hlo
 from tests.support import methods
 from tests.support.cuda_steps import LAYERS, WEIGHTS, WIDTH, as_in_training, built, loss, overlap
 

@@ -4,7 +4,7 @@ import pytest
 
 from configs import cifar10
 from jaxdec.planning.audit import AHEAD_OF_TIME, build_for, targets
-from jaxdec.xla.footprint import buffers, peak
+from jaxdec.xla.compiled.footprint import buffers, peak
 from tests.support.cuda_steps import as_in_training  # noqa: F401
 from tests.support.hlo import collectives
 

@@ -3,7 +3,7 @@
 import pytest
 
 from jaxdec.planning.audit import AHEAD_OF_TIME, schedule, targets
-from jaxdec.xla import hlo
+from jaxdec.xla.compiled import hlo
 from tests.support.cuda_steps import as_in_training, built, overlap  # noqa: F401
 from tests.support.shares import COMMUNICATION, collectives_in_loops
 

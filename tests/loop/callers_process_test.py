@@ -14,7 +14,7 @@ import pytest
 
 import jaxdec
 from jaxdec.loop import run_context
-from jaxdec.xla import cache
+from jaxdec.xla.calls import cache
 from tests.support.cluster import ROOT
 
 

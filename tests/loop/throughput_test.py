@@ -14,7 +14,7 @@ from jaxdec.loop.reporting import throughput
 from jaxdec.loop.reporting.throughput import BatchClock, BatchTally, WorkCounter, count_tokens
 from jaxdec.run.build import build
 from jaxdec.run.train_step import TrainStep
-from jaxdec.xla import flops
+from jaxdec.xla.tracing import flops
 from tests.support.card import Card
 
 IDS = np.ones((2, 3, 4), np.int32)

@@ -13,7 +13,7 @@ from scipy import special
 import jaxdec
 from jaxdec.models import Gpt, Transformer, attention
 from jaxdec.models.gpt import LayerKind
-from jaxdec.xla import flops
+from jaxdec.xla.tracing import flops
 from tests import ON_GPUS
 from tests.support import cudnn
 

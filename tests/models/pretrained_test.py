@@ -17,7 +17,7 @@ from jaxdec.data.chats.chat_tokenizer import Tokens
 from jaxdec.errors import ConfigError
 from jaxdec.loop.results import model_files
 from jaxdec.models import Gpt, attention, blocked_attention, from_pretrained, lora, take_apart
-from jaxdec.xla.jaxprs import jaxprs_of
+from jaxdec.xla.tracing.jaxprs import jaxprs_of
 from tests.support import tiny_llama
 
 NORM, EMBEDDING = "model.norm.weight", "model.embed_tokens.weight"

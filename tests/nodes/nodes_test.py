@@ -16,7 +16,7 @@ from jax.sharding import AxisType, Mesh
 
 import jaxdec
 from jaxdec import algorithms, topology
-from jaxdec.xla import dispatch
+from jaxdec.xla.calls import dispatch
 from tests.references import algorithms as reference
 from tests.references import few_bits as few_bits_reference
 from tests.support import execution_modes, hlo, seeds

@@ -13,7 +13,7 @@ from jax.sharding import AxisType, Mesh
 
 import jaxdec
 from jaxdec import algorithms, topology
-from jaxdec.xla import hlo
+from jaxdec.xla.compiled import hlo
 from tests.support.own_loops import CHANGING, PAIRS, RING, ROWS, descent, make, put, same
 
 pytestmark = pytest.mark.oldest

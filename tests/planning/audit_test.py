@@ -21,7 +21,8 @@ from jaxdec.planning.audit import audit, memory, report, targets
 from jaxdec.planning.audit.schedule import Collective, Operation, Schedule, predict, read
 from jaxdec.run.build import build
 from jaxdec.tools import command
-from jaxdec.xla import compiler, hlo
+from jaxdec.xla import compiler
+from jaxdec.xla.compiled import hlo
 from tests.support.hlo_samples import GPU, TPU, TPU_LOOP
 
 CHIP = targets.Chip(flops=100.0, memory_rate=1e3, link_rate=1e9, network_rate=10.0, latency=0.5)

@@ -19,7 +19,7 @@ from jaxdec.run import precision
 from jaxdec.run.build import build
 from jaxdec.tools import check
 from jaxdec.trainer import arguments
-from jaxdec.xla import flops
+from jaxdec.xla.tracing import flops
 from tests import ROOT
 
 

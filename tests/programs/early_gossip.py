@@ -1,4 +1,4 @@
-"""Trains with and without the barriers of `xla.early_send`, and compares all nodes' parameters."""
+"""Trains with and without the barriers of `early_send`, and compares all nodes' parameters."""
 
 import sys
 from unittest import mock
@@ -8,7 +8,8 @@ import numpy as np
 from flax import nnx
 
 import jaxdec
-from jaxdec.xla import compiler, jaxpr_edit
+from jaxdec.xla import compiler
+from jaxdec.xla.tracing import jaxpr_edit
 
 ROWS = np.random.default_rng(0).standard_normal((96, 16), np.float32)
 # The fields of each case, and the number of barriers that its step gets.

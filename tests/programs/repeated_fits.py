@@ -10,7 +10,7 @@ import numpy as np
 import optax
 
 import jaxdec
-from jaxdec.xla import memory
+from jaxdec.xla.cpu import memory
 
 
 class Experiment:

@@ -7,7 +7,7 @@ import pytest
 
 import jaxdec
 from jaxdec.run.evaluation.evaluate import Evaluation
-from jaxdec.xla import hlo, traffic
+from jaxdec.xla.compiled import hlo, traffic
 
 X = np.random.default_rng(0).normal(size=(16, 64)).astype("f")
 MODEL = {"w": np.ones((64, 128), "f"), "odd": np.ones(3, "f")}

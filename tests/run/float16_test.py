@@ -22,7 +22,7 @@ from jaxdec.run.precision import needs_loss_scale, with_loss_scale
 from jaxdec.run.tasks import chunked, loss_scale
 from jaxdec.run.tasks.tracing import make_objective
 from jaxdec.tools.export import export
-from jaxdec.xla import flops
+from jaxdec.xla.tracing import flops
 
 pytestmark = pytest.mark.slow
 

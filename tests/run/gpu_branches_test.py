@@ -16,8 +16,9 @@ from jaxdec.models import attention
 from jaxdec.run import device_memory
 from jaxdec.run.build import build
 from jaxdec.run.program import Program
-from jaxdec.xla import cache, memory
-from jaxdec.xla.dispatch import PhasedJit
+from jaxdec.xla.calls import cache
+from jaxdec.xla.calls.dispatch import PhasedJit
+from jaxdec.xla.cpu import memory
 from tests.support.card import Card
 
 X = np.random.default_rng(0).normal(size=(64, 256)).astype(np.float32)

@@ -25,7 +25,7 @@ from jaxdec.run.processes import JAX_PROCESSES
 from jaxdec.run.shares import Shares
 from jaxdec.trainer import arguments
 from jaxdec.workdir import workdir
-from jaxdec.xla import hlo
+from jaxdec.xla.compiled import hlo
 from tests.support import runs
 from tests.support.shares import COMMUNICATION, collectives_in_loops
 

@@ -12,7 +12,7 @@ import jaxdec
 from jaxdec.errors import DeviceMemoryError
 from jaxdec.loop import lockstep, stepper
 from jaxdec.run import execution
-from jaxdec.xla import background
+from jaxdec.xla.calls import background
 from tests import ON_GPUS
 from tests.support.card import Card
 

@@ -1,6 +1,6 @@
 """Inspects the collectives in compiled HLO."""
 
-from jaxdec.xla.hlo import HloModule
+from jaxdec.xla.compiled.hlo import HloModule
 
 
 def collectives(text: str) -> dict[str, int]:

@@ -117,7 +117,7 @@ def test_on_pure_noise_the_mean_model_keeps_its_pace_across_resizes_and_switches
 def test_the_check_of_memory_counts_the_momentum(monkeypatch):
     sizes = []
     # Temporary buffers are left out, because they depend on the compiler's schedule.
-    monkeypatch.setattr("jaxdec.xla.footprint.peak", lambda buffers: buffers["argument"])
+    monkeypatch.setattr("jaxdec.xla.compiled.footprint.peak", lambda buffers: buffers["argument"])
     monkeypatch.setattr(device_memory, "limit", lambda: 10**6)
     monkeypatch.setattr(device_memory, "check", lambda run, size: sizes.append(size))
     for beta in None, 0.95:

@@ -11,7 +11,8 @@ from unittest import mock
 import jax
 import pytest
 
-from jaxdec.xla import cache, compiler
+from jaxdec.xla import compiler
+from jaxdec.xla.calls import cache
 from tests import ROOT
 from tests.support import gpus, runs
 from tests.support.loopback_hosts import free_port

@@ -10,7 +10,7 @@ from flax import nnx
 from jax._src import compiler
 
 import jaxdec
-from jaxdec.xla import cpu_effort
+from jaxdec.xla.cpu import cpu_effort
 
 pytestmark = pytest.mark.oldest
 

@@ -10,7 +10,8 @@ import pytest
 from jax import lax
 
 import jaxdec
-from jaxdec.xla import cpu_rewrites, internals
+from jaxdec.xla import internals
+from jaxdec.xla.cpu import cpu_rewrites
 
 pytestmark = pytest.mark.oldest
 

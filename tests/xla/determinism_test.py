@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import jaxdec
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 from tests.programs import deterministic_runs
 from tests.programs.deterministic_runs import small_run
 from tests.support import gpus, runs

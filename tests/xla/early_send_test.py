@@ -8,7 +8,8 @@ import pytest
 
 import jaxdec
 from jaxdec.config import communication
-from jaxdec.xla import early_send, jaxprs
+from jaxdec.xla.scheduling import early_send
+from jaxdec.xla.tracing import jaxprs
 from tests.programs import early_gossip
 from tests.support import gpus
 

@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 
-from jaxdec.xla import flops
+from jaxdec.xla.tracing import flops
 from tests.support import cudnn
 
 pytestmark = pytest.mark.oldest

@@ -7,7 +7,7 @@ import pytest
 from jax import lax
 
 import jaxdec
-from jaxdec.xla.jaxprs import walk
+from jaxdec.xla.tracing.jaxprs import walk
 from tests import ON_GPUS
 from tests.support.card import Card
 

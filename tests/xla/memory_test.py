@@ -10,7 +10,7 @@ from tests import ROOT
 pytestmark = pytest.mark.oldest
 
 PROGRAM = """
-from jaxdec.xla import memory
+from jaxdec.xla.cpu import memory
 memory.keep_freed()
 array = b"x" * 2**28
 del array

@@ -12,8 +12,9 @@ from jax.extend import core
 import jaxdec
 from configs import quickstart
 from jaxdec.run.build import build
-from jaxdec.xla import compiler, overlap
-from jaxdec.xla.jaxprs import work_of
+from jaxdec.xla import compiler
+from jaxdec.xla.scheduling import overlap
+from jaxdec.xla.tracing.jaxprs import work_of
 
 pytestmark = pytest.mark.oldest
 

@@ -15,7 +15,10 @@ import jaxdec
 from jaxdec import nodes
 from jaxdec.errors import ConfigError
 from jaxdec.trainer import arguments
-from jaxdec.xla import compiler, cpu_rewrites, jaxprs, late_gather, overlap, passes, sequential
+from jaxdec.xla import compiler, passes
+from jaxdec.xla.cpu import cpu_rewrites
+from jaxdec.xla.scheduling import late_gather, overlap, sequential
+from jaxdec.xla.tracing import jaxprs
 from tests import ROOT
 
 pytestmark = pytest.mark.oldest

@@ -11,8 +11,8 @@ from flax import nnx
 
 import jaxdec
 from jaxdec.run.tasks.tracing import make_objective
-from jaxdec.xla.jaxpr_split import split
-from jaxdec.xla.jaxprs import has_convolution, work_of
+from jaxdec.xla.tracing.jaxpr_split import split
+from jaxdec.xla.tracing.jaxprs import has_convolution, work_of
 
 pytestmark = pytest.mark.oldest
 

@@ -7,7 +7,9 @@ import pytest
 from flax import nnx
 from jax import lax
 
-from jaxdec.xla import cpu_rewrites, internals, jaxprs, scan_products
+from jaxdec.xla import internals
+from jaxdec.xla.cpu import cpu_rewrites, scan_products
+from jaxdec.xla.tracing import jaxprs
 
 pytestmark = pytest.mark.oldest
 

@@ -11,7 +11,7 @@ import pytest
 import jaxdec
 from jaxdec import nodes, topology
 from jaxdec.gossip import references
-from jaxdec.xla import shared_rounds
+from jaxdec.xla.simulation import shared_rounds
 
 pytestmark = pytest.mark.oldest
 N = 8

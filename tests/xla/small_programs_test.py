@@ -6,9 +6,9 @@ import jax
 import numpy as np
 import pytest
 
-from jaxdec.xla import small_programs
-from jaxdec.xla.per_node import cores
-from jaxdec.xla.small_programs import SmallProgram
+from jaxdec.xla.simulation import small_programs
+from jaxdec.xla.simulation.per_node import cores
+from jaxdec.xla.simulation.small_programs import SmallProgram
 
 pytestmark = pytest.mark.oldest
 

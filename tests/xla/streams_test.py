@@ -11,7 +11,8 @@ import pytest
 
 import jaxdec
 from jaxdec.distributed import autotuning, hosts, startup
-from jaxdec.xla import jaxprs, streams
+from jaxdec.xla.scheduling import streams
+from jaxdec.xla.tracing import jaxprs
 from tests import ROOT
 from tests.support import gpus
 

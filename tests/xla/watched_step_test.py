@@ -18,7 +18,7 @@ import optax
 import pytest
 
 import jaxdec
-from jaxdec.xla.watched_step import steps_like
+from jaxdec.xla.calls.watched_step import steps_like
 
 STEPS = 6
 

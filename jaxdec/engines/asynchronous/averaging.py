@@ -13,7 +13,7 @@ from jaxdec.engines import encoding
 from jaxdec.gossip import wire
 from jaxdec.gossip.packing import pack
 from jaxdec.run.optimizer import infinite_entries
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 
 @dataclasses.dataclass(frozen=True)

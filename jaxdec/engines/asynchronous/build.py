@@ -31,7 +31,7 @@ from jaxdec.run import logged_loss, plateau, schedules
 from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla import donation
+from jaxdec.xla.calls import donation
 
 
 def replica(

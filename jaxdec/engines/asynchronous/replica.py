@@ -18,7 +18,7 @@ from jaxdec.engines.node import NodeModel
 from jaxdec.errors import NotFiniteError
 from jaxdec.models.adapters.base import pick_leaves, replace_leaves
 from jaxdec.run.logged_loss import Follow
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 # (gradient, optimizer state, parameters, step[, count]) → (parameters, optimizer state).
 Update = Callable[..., tuple[PyTree, PyTree]]

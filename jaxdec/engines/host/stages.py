@@ -20,9 +20,10 @@ from jaxdec.distributed import messages
 from jaxdec.engines.host import buckets
 from jaxdec.engines.host.exchange import BackgroundExchange
 from jaxdec.errors import ConfigError
-from jaxdec.xla import compiler, donation, internals
-from jaxdec.xla.jaxpr_edit import as_function
-from jaxdec.xla.jaxprs import (
+from jaxdec.xla import compiler, internals
+from jaxdec.xla.calls import donation
+from jaxdec.xla.tracing.jaxpr_edit import as_function
+from jaxdec.xla.tracing.jaxprs import (
     ancestors,
     axes_within,
     free_inputs,

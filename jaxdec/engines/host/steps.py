@@ -32,7 +32,7 @@ from jaxdec.gossip.packing import unravel
 from jaxdec.run.optimizer import infinite_entries
 from jaxdec.run.program import Program
 from jaxdec.run.step import shared_key
-from jaxdec.xla import determinism, donation
+from jaxdec.xla.calls import determinism, donation
 
 
 def _delivered(settings: Settings, delta: PyTree = None) -> PrecomputedGossip:

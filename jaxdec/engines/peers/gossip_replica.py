@@ -19,7 +19,7 @@ from jaxdec.gossip import wire
 from jaxdec.peers.dense import chunks
 from jaxdec.peers.learner import Arrays
 from jaxdec.peers.plan import Plan
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 
 class GossipReplica(BaseLearner):

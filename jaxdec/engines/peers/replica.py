@@ -36,7 +36,8 @@ from jaxdec.run.tasks.objective import WEIGHT
 from jaxdec.run.tasks.pooling import SUMS
 from jaxdec.storage import as_checkpoint_error
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla import determinism, memory
+from jaxdec.xla.calls import determinism
+from jaxdec.xla.cpu import memory
 
 LARGE_BYTES = 10**8
 CUTS_SINCE = 4  # Runs that began with an earlier protocol exchange whole arrays, and use SHA-256.

@@ -17,7 +17,7 @@ from jaxdec.peers.learner import Arrays
 from jaxdec.peers.records import MessageError
 from jaxdec.run.optimizer import infinite_entries
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 
 class SparseReplica(BaseLearner):

@@ -16,7 +16,7 @@ from jaxdec.algorithms.outer import RoundingState
 from jaxdec.distributed.placement import uncached_to_host
 from jaxdec.run.program import Program
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla.dispatch import PhasedJit
+from jaxdec.xla.calls.dispatch import PhasedJit
 
 
 def abstract(program: Program) -> TrainState:

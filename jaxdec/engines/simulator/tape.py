@@ -28,7 +28,8 @@ from jaxdec.run.logged_loss import Follow, is_followed
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla import determinism, donation, small_programs
+from jaxdec.xla.calls import determinism, donation
+from jaxdec.xla.simulation import small_programs
 
 _STEPS = 10  # A call takes at most this many steps, so that Ctrl-C acts promptly.
 

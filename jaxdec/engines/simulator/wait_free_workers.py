@@ -27,8 +27,9 @@ from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.run.step import shared_key
 from jaxdec.workdir.state import TrainState
-from jaxdec.xla import determinism, internals
-from jaxdec.xla.jaxprs import is_collective, walk
+from jaxdec.xla import internals
+from jaxdec.xla.calls import determinism
+from jaxdec.xla.tracing.jaxprs import is_collective, walk
 
 # (worker, its count of updates, the run's step) → whether each call of gossip sends.
 _Due = Callable[[int, int, int], Sequence[bool]]

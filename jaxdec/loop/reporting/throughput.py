@@ -16,7 +16,7 @@ from jaxdec.loop.reporting.metrics import StepClock
 from jaxdec.run import packed_state, reading
 from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
-from jaxdec.xla import flops
+from jaxdec.xla.tracing import flops
 
 # A run gets a warning once it has waited for data for more than this share of its recent time, and
 # for at least this many seconds. What happened `RECENT_SECONDS` ago counts 1/e as much.

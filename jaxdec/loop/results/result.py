@@ -25,7 +25,7 @@ from jaxdec.models.stored_weights import read_to_host
 from jaxdec.topology.labels import positions
 from jaxdec.workdir import array_names
 from jaxdec.workdir.best import Best
-from jaxdec.xla import meshless
+from jaxdec.xla.calls import meshless
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -25,7 +25,8 @@ from jaxdec.models.adapters.base import (
     selects,
     trace_on_one_node,
 )
-from jaxdec.xla import determinism, internals
+from jaxdec.xla import internals
+from jaxdec.xla.calls import determinism
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

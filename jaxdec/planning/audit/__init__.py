@@ -39,8 +39,9 @@ from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.run.run_traffic import Traffic
 from jaxdec.topology import Topology, complete
-from jaxdec.xla import flops, hlo
+from jaxdec.xla.compiled import hlo
 from jaxdec.xla.compiler import Options
+from jaxdec.xla.tracing import flops
 
 # Autotuning needs a real device.
 AHEAD_OF_TIME: dict[str, Options] = {

@@ -7,7 +7,7 @@ from jaxdec.planning.audit.targets import Target
 from jaxdec.run import precision
 from jaxdec.run.device_memory import DEFAULT_GPU_FRACTION, FRACTION, MAX_GPU_FRACTION
 from jaxdec.run.evaluator import Evaluator
-from jaxdec.xla.footprint import Buffers, buffers, peak
+from jaxdec.xla.compiled.footprint import Buffers, buffers, peak
 
 __all__ = ["Memory", "buffers", "peak", "summarize"]
 

@@ -14,7 +14,7 @@ from jax.sharding import Mesh
 
 from jaxdec.nodes import MANUAL_AXES
 from jaxdec.planning.audit.targets import Chip
-from jaxdec.xla import hlo
+from jaxdec.xla.compiled import hlo
 
 # Opcodes that cost no time: bookkeeping, and a TPU's background copies to fast memory.
 _FREE = frozenset(

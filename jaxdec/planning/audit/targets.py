@@ -18,7 +18,7 @@ from jax.experimental import topologies
 
 from jaxdec import errors
 from jaxdec.errors import ConfigError
-from jaxdec.xla import flops
+from jaxdec.xla.tracing import flops
 
 GPU_DESCRIPTION = """
 gpu_device_info {{

@@ -10,7 +10,7 @@ import numpy as np
 
 from jaxdec.errors import ConfigError, system_errno
 from jaxdec.files import json_files
-from jaxdec.xla.hlo import COLLECTIVES
+from jaxdec.xla.compiled.hlo import COLLECTIVES
 
 _COLLECTIVE = re.compile("|".join(COLLECTIVES))
 

@@ -5,7 +5,7 @@ import jax
 from jaxdec._typing import PyTree
 from jaxdec.config.defaults import MAX_EVAL_BATCH
 from jaxdec.run.tasks.objective import Objective
-from jaxdec.xla.jaxprs import intermediate_bytes
+from jaxdec.xla.tracing.jaxprs import intermediate_bytes
 
 # A test batch exceeds the training microbatch only while its activations stay below this size.
 SMALL_BYTES = 2**28

@@ -24,7 +24,7 @@ from jaxdec.run.evaluation.eval_batches import row_count
 from jaxdec.run.evaluation.recalibration import recompute, unread_state
 from jaxdec.run.tasks.objective import REPORTED, WEIGHT, Objective
 from jaxdec.run.tasks.pooling import SUMS, Pooling
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 NodeMetrics = Literal["own", "mean", "none"]
 _Numbered = tuple[PyTree, np.uint32]  # A test batch and its index.

@@ -17,7 +17,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jaxdec._typing import PyTree
 from jaxdec.data.indexed import InOrder
 from jaxdec.distributed.placement import REPLICATED, Placement
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 _BYTES_PER_COLUMN = 128  # For its shape and dtype in JSON.
 

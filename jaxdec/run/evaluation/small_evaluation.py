@@ -17,9 +17,9 @@ from jaxdec.run.evaluation import evaluate
 from jaxdec.run.evaluation.eval_batches import row_count
 from jaxdec.run.evaluation.own_tests import OwnTests
 from jaxdec.run.tasks.objective import Objective
-from jaxdec.xla import per_node
-from jaxdec.xla.jaxprs import bytes_written, has_convolution
-from jaxdec.xla.small_programs import SmallProgram
+from jaxdec.xla.simulation import per_node
+from jaxdec.xla.simulation.small_programs import SmallProgram
+from jaxdec.xla.tracing.jaxprs import bytes_written, has_convolution
 
 Scores = dict[str, np.ndarray]
 

@@ -41,7 +41,7 @@ from jaxdec.run.tasks.assignments import ASSIGNED
 from jaxdec.run.tasks.objective import MODEL_STATE, WEIGHT, Objective
 from jaxdec.topology import isolated
 from jaxdec.workdir.state import NODE, axis_sizes
-from jaxdec.xla.jaxprs import ancestors, axes_within, free_inputs, is_collective, walk
+from jaxdec.xla.tracing.jaxprs import ancestors, axes_within, free_inputs, is_collective, walk
 
 Factory = Callable[[Gossip], optax.GradientTransformationExtraArgs]
 

@@ -17,7 +17,7 @@ from jaxdec.config.settings import Settings
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, dynamic_graph
 from jaxdec.topology import Topology
-from jaxdec.xla.watched_step import peek
+from jaxdec.xla.calls.watched_step import peek
 
 # Begins the name of the `jax.named_scope` of a `GossipCall`, which ends with its index.
 _SCOPE = "gossip_call_"

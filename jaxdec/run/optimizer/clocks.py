@@ -21,8 +21,8 @@ from jaxdec.models.adapters.base import by_name, name_of
 from jaxdec.run import plateau
 from jaxdec.run.optimizer.algorithm import Algorithm, TracedOptimizer
 from jaxdec.workdir.state import TrainState, state_shapes
-from jaxdec.xla import determinism
-from jaxdec.xla.jaxprs import ancestors, free_inputs, outputs_of
+from jaxdec.xla.calls import determinism
+from jaxdec.xla.tracing.jaxprs import ancestors, free_inputs, outputs_of
 
 _COUNTER = re.compile(r"(|.*\.)(count|steps)(\..*)?")
 

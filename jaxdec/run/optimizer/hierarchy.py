@@ -22,7 +22,7 @@ from jaxdec.gossip import Gossip, wire
 from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.tasks.objective import Objective
 from jaxdec.topology import Topology, hierarchical
-from jaxdec.xla.jaxprs import axis_names, walk
+from jaxdec.xla.tracing.jaxprs import axis_names, walk
 
 PASS = "hierarchical_gossip"
 

@@ -20,7 +20,7 @@ from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.models.adapters.base import is_key
-from jaxdec.xla.jaxprs import walk
+from jaxdec.xla.tracing.jaxprs import walk
 
 
 def with_node_keys(

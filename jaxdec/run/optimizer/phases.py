@@ -11,7 +11,7 @@ from jaxdec.algorithms.local_updates import MAX_PERIOD
 from jaxdec.config.settings import Settings
 from jaxdec.errors import warn
 from jaxdec.run.optimizer.chosen_rounds import Chosen
-from jaxdec.xla.watched_step import has_become_text, steps_like
+from jaxdec.xla.calls.watched_step import has_become_text, steps_like
 
 # At least this many steps are compared, so that a short run has the same cycle as a long one.
 LEAST_STEPS = 2**16

@@ -9,9 +9,9 @@ import numpy as np
 from jax.extend import core
 
 from jaxdec.run.optimizer.chosen_rounds import GossipCall, GossipCalls
-from jaxdec.xla import determinism
-from jaxdec.xla.jaxpr_edit import as_function
-from jaxdec.xla.jaxprs import (
+from jaxdec.xla.calls import determinism
+from jaxdec.xla.tracing.jaxpr_edit import as_function
+from jaxdec.xla.tracing.jaxprs import (
     GATHERS,
     SUMS,
     ancestors,

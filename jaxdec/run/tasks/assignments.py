@@ -16,7 +16,7 @@ from jax.extend import core
 
 from jaxdec._typing import PyTree
 from jaxdec.models.adapters.base import by_name, pick_leaves, replace_leaves
-from jaxdec.xla.jaxprs import jaxprs_of
+from jaxdec.xla.tracing.jaxprs import jaxprs_of
 
 # The entry of a gradient's metrics, and the keyword of `update`, with the changes by name.
 ASSIGNED = "assigned_changes"

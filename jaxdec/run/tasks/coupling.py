@@ -14,7 +14,7 @@ import numpy as np
 from jax.extend import core
 
 from jaxdec.xla import internals
-from jaxdec.xla.jaxprs import SUMS, inputs_of, jaxprs_of, size_of
+from jaxdec.xla.tracing.jaxprs import SUMS, inputs_of, jaxprs_of, size_of
 
 _SUMS = ("reduce_sum", "dot_general", "scatter-add")
 _PRODUCTS = ("mul", "dot_general")

@@ -10,7 +10,7 @@ from flax import nnx
 
 from jaxdec.data.parallel_text.translation import BEGIN, END, PAD, Texts, Translation
 from jaxdec.models.transformer import Transformer
-from jaxdec.xla import determinism
+from jaxdec.xla.calls import determinism
 
 # (token [rows], position, cache) → logits [rows, classes], cache
 Step = Callable[[jax.Array, jax.Array, Any], tuple[jax.Array, Any]]

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 from jaxdec._typing import PyTree
 from jaxdec.run.tasks.assignments import StateWithAssignments
 from jaxdec.workdir.scale_state import HIGHEST, LOWEST, LossScale, Scaled, without_loss_scale
-from jaxdec.xla import hlo
+from jaxdec.xla.compiled import hlo
 
 GROWTH_INTERVAL = 2000  # The scale doubles after this many microbatches without an overflow.
 

@@ -13,8 +13,9 @@ from jaxdec.data.dataset import abstract_batch
 from jaxdec.run.tasks.coupling import Form, Forms, Kind, of_constant
 from jaxdec.run.tasks.objective import REPORTED, WEIGHT, Objective
 from jaxdec.run.tasks.pooling import Pooling
-from jaxdec.xla import internals, jaxprs
-from jaxdec.xla.inlining import inline
+from jaxdec.xla import internals
+from jaxdec.xla.tracing import jaxprs
+from jaxdec.xla.tracing.inlining import inline
 
 # The most numbers that a metric may need from a training step, and from a test batch.
 MOST_TRAINING_SUMS, MOST_TEST_SUMS = 2**9, 2**20

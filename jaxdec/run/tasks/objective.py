@@ -21,7 +21,8 @@ from jaxdec.run.tasks import assignments
 from jaxdec.run.tasks.assignments import StateWithAssignments
 from jaxdec.run.tasks.pooling import Pooling
 from jaxdec.workdir import scale_state
-from jaxdec.xla import late_gather, meshless
+from jaxdec.xla.calls import meshless
+from jaxdec.xla.scheduling import late_gather
 
 Metrics = dict[str, jax.Array]
 

@@ -16,9 +16,9 @@ import numpy as np
 from jax.extend import core
 
 from jaxdec.errors import warn
-from jaxdec.xla import determinism
-from jaxdec.xla.inlining import inline
-from jaxdec.xla.jaxpr_edit import as_function
+from jaxdec.xla.calls import determinism
+from jaxdec.xla.tracing.inlining import inline
+from jaxdec.xla.tracing.jaxpr_edit import as_function
 
 SUMS = "__sums__"  # The entry of a batch's metrics that holds its sums, as a vector.
 # The sums of all batches could overflow a narrow dtype, so these primitives get a wide one.

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 from jax.extend import core
 
-from jaxdec.xla.jaxprs import jaxprs_of, variables
+from jaxdec.xla.tracing.jaxprs import jaxprs_of, variables
 
 
 class Origin(NamedTuple):

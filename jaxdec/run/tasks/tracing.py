@@ -32,7 +32,8 @@ from jaxdec.run.tasks.objective import (
     takes_step,
     with_node_axis,
 )
-from jaxdec.xla import flops, internals, jaxprs
+from jaxdec.xla import internals
+from jaxdec.xla.tracing import flops, jaxprs
 
 # The functions that `jax.random` compiles for normal and Gumbel noise.
 _LATENT_SAMPLERS = "_normal", "_truncated_normal", "_multivariate_normal", "_gumbel"

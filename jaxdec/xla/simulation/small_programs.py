@@ -8,11 +8,11 @@ from typing import Any
 
 import jax
 
-from jaxdec.xla import determinism
-from jaxdec.xla.background import BackgroundCompiler
+from jaxdec.xla.calls import determinism
+from jaxdec.xla.calls.background import BackgroundCompiler
 from jaxdec.xla.compiler import IF_TINY, Options
-from jaxdec.xla.jaxprs import bytes_written, has_convolution
-from jaxdec.xla.per_node import cores
+from jaxdec.xla.simulation.per_node import cores
+from jaxdec.xla.tracing.jaxprs import bytes_written, has_convolution
 
 # A program whose operations write fewer bytes, with each loop counted once, is faster on one core.
 TINY_BYTES = 7e6

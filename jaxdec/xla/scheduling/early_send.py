@@ -14,9 +14,10 @@ import jax
 import numpy as np
 from jax.extend import core
 
-from jaxdec.xla import internals, overlap, passes, streams
-from jaxdec.xla.jaxpr_edit import OrderedInterpreter, evaluate
-from jaxdec.xla.jaxprs import (
+from jaxdec.xla import internals, passes
+from jaxdec.xla.scheduling import overlap, streams
+from jaxdec.xla.tracing.jaxpr_edit import OrderedInterpreter, evaluate
+from jaxdec.xla.tracing.jaxprs import (
     ancestors,
     axis_names,
     bytes_of,

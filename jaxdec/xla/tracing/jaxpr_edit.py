@@ -7,8 +7,9 @@ import jax
 from jax.extend import core
 from jax.extend.core import primitives
 
-from jaxdec.xla import barrier, internals
-from jaxdec.xla.jaxprs import free_inputs, outputs_of
+from jaxdec.xla import internals
+from jaxdec.xla.scheduling import barrier
+from jaxdec.xla.tracing.jaxprs import free_inputs, outputs_of
 
 # The parameter in which each of these primitives holds its body.
 _BODIES = {

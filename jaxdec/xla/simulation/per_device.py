@@ -14,10 +14,10 @@ import jax.numpy as jnp
 from jax.extend import core
 from jax.sharding import Mesh
 
-from jaxdec.xla.jaxpr_edit import evaluate
-from jaxdec.xla.jaxpr_split import SplitFunction, split
-from jaxdec.xla.per_node import AXIS
-from jaxdec.xla.replicated import leaf_axes
+from jaxdec.xla.simulation.per_node import AXIS
+from jaxdec.xla.tracing.jaxpr_edit import evaluate
+from jaxdec.xla.tracing.jaxpr_split import SplitFunction, split
+from jaxdec.xla.tracing.replicated import leaf_axes
 
 
 def call(

@@ -11,7 +11,9 @@ from jax.ad_checkpoint import checkpoint_name
 from jax.extend import core
 
 from jaxdec import errors
-from jaxdec.xla import hlo, internals, jaxprs
+from jaxdec.xla import internals
+from jaxdec.xla.compiled import hlo
+from jaxdec.xla.tracing import jaxprs
 
 _COPIES = {"convert_element_type", "copy", "device_put", "pvary", "reshard", "sharding_constraint"}
 _CALLS = {"closed_call", "cond", "custom_vmap_call", "jit", "shard_map"}

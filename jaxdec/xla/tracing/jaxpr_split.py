@@ -7,7 +7,7 @@ import numpy as np
 from jax.extend import core
 
 from jaxdec.xla import internals
-from jaxdec.xla.jaxprs import axes_within, bytes_of, inputs_of, variables, walk, work_of
+from jaxdec.xla.tracing.jaxprs import axes_within, bytes_of, inputs_of, variables, walk, work_of
 
 # Capacities in the flow graph must fit in int32. UNCUT marks an edge that must not be cut, and
 # array sizes are counted in multiples of UNIT bytes.

@@ -7,7 +7,7 @@ import numpy as np
 from jax.sharding import Mesh
 
 from jaxdec.errors import warn
-from jaxdec.xla import hlo
+from jaxdec.xla.compiled import hlo
 
 # Other transfers are large if they exceed both this size and this share of the gossip.
 _BYTES, _SHARE = 1024, 0.1

@@ -13,7 +13,9 @@ import jax
 
 from jaxdec import errors
 from jaxdec._arrays import shape_and_dtype
-from jaxdec.xla import determinism, hlo, internals
+from jaxdec.xla import internals
+from jaxdec.xla.calls import determinism
+from jaxdec.xla.compiled import hlo
 
 _ALIASED_RESULT = re.compile(r"\{(\d+)\}: \(\d+, \{")  # An entry of `input_output_alias`.
 

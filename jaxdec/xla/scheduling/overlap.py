@@ -17,9 +17,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend import core
 
-from jaxdec.xla import internals, passes, streams
-from jaxdec.xla.jaxpr_edit import OrderedInterpreter
-from jaxdec.xla.jaxprs import (
+from jaxdec.xla import internals, passes
+from jaxdec.xla.scheduling import streams
+from jaxdec.xla.tracing.jaxpr_edit import OrderedInterpreter
+from jaxdec.xla.tracing.jaxprs import (
     COLLECTIVES,
     SUMS,
     ancestors,
@@ -87,7 +88,7 @@ def after(value: jax.Array, x: jax.Array) -> jax.Array:
 
     Examples:
       >>> import jax.numpy as jnp
-      >>> from jaxdec.xla.overlap import after
+      >>> from jaxdec.xla.scheduling.overlap import after
       >>> after(jnp.array(0.0), jnp.arange(2.0)).tolist()
       [0.0, 1.0]
     """

@@ -11,8 +11,8 @@ import jax
 from jax.extend import core
 
 from jaxdec.xla import passes
-from jaxdec.xla.barrier import barrier
-from jaxdec.xla.jaxpr_edit import (
+from jaxdec.xla.scheduling.barrier import barrier
+from jaxdec.xla.tracing.jaxpr_edit import (
     bodies_of,
     evaluate,
     is_in,
@@ -20,7 +20,7 @@ from jaxdec.xla.jaxpr_edit import (
     with_bodies,
     with_inputs,
 )
-from jaxdec.xla.jaxprs import inputs_of, variables, work_of
+from jaxdec.xla.tracing.jaxprs import inputs_of, variables, work_of
 
 
 def with_sequential_products(f: Callable[..., Any]) -> Callable[..., Any]:

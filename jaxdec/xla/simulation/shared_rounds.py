@@ -18,9 +18,11 @@ from jax import lax
 
 from jaxdec._arrays import shape_and_dtype
 from jaxdec._typing import PyTree
-from jaxdec.xla import compiler, donation, footprint, internals
-from jaxdec.xla.background import BackgroundCompiler
-from jaxdec.xla.jaxprs import calls_python, free_inputs
+from jaxdec.xla import compiler, internals
+from jaxdec.xla.calls import donation
+from jaxdec.xla.calls.background import BackgroundCompiler
+from jaxdec.xla.compiled import footprint
+from jaxdec.xla.tracing.jaxprs import calls_python, free_inputs
 
 _UNKNOWN: Any = object()
 

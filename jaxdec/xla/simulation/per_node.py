@@ -22,24 +22,16 @@ from jax.api_util import flatten_axes
 from jax.extend import core
 
 from jaxdec._arrays import default_device
-from jaxdec.xla import (
-    compiler,
-    cpu_effort,
-    cpu_rewrites,
-    determinism,
-    donation,
-    footprint,
-    in_place,
-    internals,
-    kernel_gradients,
-    memory,
-    passes,
-)
-from jaxdec.xla.dispatch import PhasedJit, bind_keywords
-from jaxdec.xla.jaxpr_edit import evaluate
-from jaxdec.xla.jaxpr_split import SplitFunction, split
-from jaxdec.xla.jaxprs import bytes_of, bytes_written, calls_python, has_convolution, walk
-from jaxdec.xla.shared_rounds import SharedRounds, TracedRound
+from jaxdec.xla import compiler, internals, passes
+from jaxdec.xla.calls import determinism, donation, in_place
+from jaxdec.xla.calls.dispatch import PhasedJit, bind_keywords
+from jaxdec.xla.compiled import footprint
+from jaxdec.xla.cpu import cpu_effort, cpu_rewrites, memory
+from jaxdec.xla.gpu import kernel_gradients
+from jaxdec.xla.simulation.shared_rounds import SharedRounds, TracedRound
+from jaxdec.xla.tracing.jaxpr_edit import evaluate
+from jaxdec.xla.tracing.jaxpr_split import SplitFunction, split
+from jaxdec.xla.tracing.jaxprs import bytes_of, bytes_written, calls_python, has_convolution, walk
 
 AXIS = "node"
 # Splitting is faster than `vmap` if the activations of all nodes would overflow the cache. The

@@ -8,7 +8,7 @@ import jax
 from jax.extend import core
 
 from jaxdec.xla import internals
-from jaxdec.xla.jaxpr_edit import evaluate
+from jaxdec.xla.tracing.jaxpr_edit import evaluate
 
 
 def entry_point[**P, T](f: Callable[P, T]) -> Callable[P, T]:

@@ -12,8 +12,8 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
-from jaxdec.xla.flops import ATTENTION
-from jaxdec.xla.replica_groups import integers, replica_groups
+from jaxdec.xla.compiled.replica_groups import integers, replica_groups
+from jaxdec.xla.tracing.flops import ATTENTION
 
 GOSSIP = "jaxdec_gossip"  # The named scope of the exchanges in a step from `Nodes.jit`.
 COLLECTIVES = (

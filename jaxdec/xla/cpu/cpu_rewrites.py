@@ -17,9 +17,10 @@ import numpy as np
 from jax import lax
 from jax.extend import core
 
-from jaxdec.xla import compiler, internals, max_pools, passes, scan_products
-from jaxdec.xla.jaxpr_edit import make_equation
-from jaxdec.xla.jaxprs import work_of
+from jaxdec.xla import compiler, internals, passes
+from jaxdec.xla.cpu import max_pools, scan_products
+from jaxdec.xla.tracing.jaxpr_edit import make_equation
+from jaxdec.xla.tracing.jaxprs import work_of
 
 # Compile the result with these options.
 OPTIONS = compiler.KEEP_CPU_BARRIERS

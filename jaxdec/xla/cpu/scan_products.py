@@ -14,8 +14,8 @@ from jax import lax
 from jax.extend import core
 
 from jaxdec.xla import internals
-from jaxdec.xla.jaxpr_edit import as_function
-from jaxdec.xla.jaxprs import bytes_of, inputs_of, outputs_of, variables
+from jaxdec.xla.tracing.jaxpr_edit import as_function
+from jaxdec.xla.tracing.jaxprs import bytes_of, inputs_of, outputs_of, variables
 
 MAX_BYTES = 2**26  # For all iterations of one product. A loop may be there to save memory.
 

@@ -23,10 +23,11 @@ from jax.experimental.xla_metadata import set_xla_metadata
 from jax.extend import core
 
 from jaxdec import errors
-from jaxdec.xla import barrier, flags
+from jaxdec.xla import flags
 from jaxdec.xla.compiler import Options
-from jaxdec.xla.jaxpr_edit import as_function
-from jaxdec.xla.jaxprs import free_inputs, inputs_of, outputs_of
+from jaxdec.xla.scheduling import barrier
+from jaxdec.xla.tracing.jaxpr_edit import as_function
+from jaxdec.xla.tracing.jaxprs import free_inputs, inputs_of, outputs_of
 
 _SPLITTING = "xla_gpu_enable_nccl_comm_splitting"
 _IS_ANNOTATING = jax.make_user_context(False)

@@ -14,7 +14,8 @@ from typing import Any
 
 import jax
 
-from jaxdec.xla import compiler, deterministic_attention, internals
+from jaxdec.xla import compiler, internals
+from jaxdec.xla.gpu import deterministic_attention
 
 _OPTION = "xla_gpu_deterministic_ops"
 _FLAG = re.compile(rf"--({_OPTION}|xla_gpu_exclude_nondeterministic_ops)(=(true|True|1))?(\s|$)")

@@ -9,7 +9,7 @@ from typing import Any
 import jax.numpy as jnp
 from jax.extend import core
 
-from jaxdec.xla.jaxprs import inputs_of, jaxprs_of, variables, walk, work_of
+from jaxdec.xla.tracing.jaxprs import inputs_of, jaxprs_of, variables, walk, work_of
 
 Flops = collections.Counter[str]  # By the dtype of the operands.
 

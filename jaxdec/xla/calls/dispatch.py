@@ -11,9 +11,11 @@ from jax import lax
 
 from jaxdec._arrays import shape_and_dtype
 from jaxdec.errors import warn
-from jaxdec.xla import donation, footprint, in_place, internals
+from jaxdec.xla import internals
+from jaxdec.xla.calls import donation, in_place
+from jaxdec.xla.calls.watched_step import StepRepresentatives
+from jaxdec.xla.compiled import footprint
 from jaxdec.xla.compiler import Options
-from jaxdec.xla.watched_step import StepRepresentatives
 
 # With JAX 0.10, a deleted argument of a call on several devices can end the process.
 REPORTS_DELETED = jax.__version_info__ >= (0, 12, 1)

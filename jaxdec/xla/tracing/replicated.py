@@ -15,8 +15,15 @@ from jax.api_util import flatten_axes
 from jax.extend import core
 
 from jaxdec._typing import PyTree
-from jaxdec.xla.jaxpr_edit import evaluate
-from jaxdec.xla.jaxprs import GATHERS, REPLICATING, axis_names, is_collective, jaxprs_of, walk
+from jaxdec.xla.tracing.jaxpr_edit import evaluate
+from jaxdec.xla.tracing.jaxprs import (
+    GATHERS,
+    REPLICATING,
+    axis_names,
+    is_collective,
+    jaxprs_of,
+    walk,
+)
 
 Axes = frozenset[str]  # The mesh axes along which a value differs.
 

@@ -20,8 +20,8 @@ import jax
 from jax.extend import core
 
 from jaxdec.xla import internals, passes
-from jaxdec.xla.barrier import barrier
-from jaxdec.xla.jaxpr_edit import (
+from jaxdec.xla.scheduling.barrier import barrier
+from jaxdec.xla.tracing.jaxpr_edit import (
     as_function,
     bodies_of,
     is_in,
@@ -29,7 +29,15 @@ from jaxdec.xla.jaxpr_edit import (
     with_bodies,
     with_inputs,
 )
-from jaxdec.xla.jaxprs import bytes_of, free_inputs, inputs_of, outputs_of, size_of, walk, work_of
+from jaxdec.xla.tracing.jaxprs import (
+    bytes_of,
+    free_inputs,
+    inputs_of,
+    outputs_of,
+    size_of,
+    walk,
+    work_of,
+)
 
 # A block that the user has checkpointed counts as one layer if it has at most this share of the
 # model. Its recomputation and its backward pass then share one gather.

@@ -16,8 +16,8 @@ from jax.extend import core
 from jax.interpreters import mlir
 
 from jaxdec.xla import internals
-from jaxdec.xla.jaxpr_edit import evaluate
-from jaxdec.xla.jaxprs import walk
+from jaxdec.xla.tracing.jaxpr_edit import evaluate
+from jaxdec.xla.tracing.jaxprs import walk
 
 
 @dataclasses.dataclass(frozen=True)

@@ -14,8 +14,8 @@ from jax import lax
 from jax.extend import core
 
 from jaxdec.xla import internals
-from jaxdec.xla.jaxpr_edit import bodies_of, evaluate, make_equation, with_bodies
-from jaxdec.xla.jaxprs import walk
+from jaxdec.xla.tracing.jaxpr_edit import bodies_of, evaluate, make_equation, with_bodies
+from jaxdec.xla.tracing.jaxprs import walk
 
 
 def with_batch_groups(

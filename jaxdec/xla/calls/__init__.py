@@ -1,0 +1,1 @@
+"""Compiles and calls jitted functions: donation, static arguments and caching."""

@@ -1,0 +1,1 @@
+"""Reads compiled programs: their HLO, memory and transfers."""

@@ -1,0 +1,1 @@
+"""Rewrites and settings that make XLA faster on CPUs."""

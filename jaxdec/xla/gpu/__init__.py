@@ -1,0 +1,1 @@
+"""Rewrites and rules for cuDNN's kernels."""
