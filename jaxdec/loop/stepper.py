@@ -18,8 +18,8 @@ from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.run_context import RunContext
 from jaxdec.loop.step_loop import Metrics, StepLoop
 from jaxdec.run import device_memory, execution
+from jaxdec.run.compiled_step import TrainStep
 from jaxdec.run.evaluation.evaluate import Evaluation
-from jaxdec.run.train_step import TrainStep
 from jaxdec.workdir.state import TrainState
 from jaxdec.xla.calls import determinism
 

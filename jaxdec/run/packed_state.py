@@ -18,7 +18,7 @@ from jaxdec._arrays import is_key
 from jaxdec._typing import PyTree
 from jaxdec.distributed.placement import Placement
 from jaxdec.gossip.packing import unravel
-from jaxdec.run.step import NodeStep
+from jaxdec.run.node_step import NodeStep
 from jaxdec.workdir.state import TrainState
 from jaxdec.xla.calls import determinism
 from jaxdec.xla.calls.dispatch import PhasedJit

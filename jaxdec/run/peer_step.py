@@ -14,8 +14,8 @@ from jaxdec._typing import PyTree
 from jaxdec.algorithms.local_updates import LocalStepsState
 from jaxdec.gossip import Gossip
 from jaxdec.run import logged_loss, plateau, schedules
+from jaxdec.run.node_step import make_node_step
 from jaxdec.run.program import Program
-from jaxdec.run.step import make_node_step
 from jaxdec.topology import isolated
 from jaxdec.workdir.state import AXES, TrainState
 from jaxdec.xla.calls.dispatch import PhasedJit

@@ -21,16 +21,16 @@ from jaxdec.models import sharding
 from jaxdec.models.gpt import Origin
 from jaxdec.models.pure import Pure
 from jaxdec.run import packed_state
+from jaxdec.run.compiled_step import TrainStep
 from jaxdec.run.initialization import frozen_initializer, params_initializer
+from jaxdec.run.node_step import NodeStep, OverlappedGossip, make_node_step
 from jaxdec.run.optimizer import clocks
 from jaxdec.run.optimizer.algorithm import Algorithm, averages_gradients
 from jaxdec.run.optimizer.dynamic_rounds import DynamicRounds
 from jaxdec.run.packed_state import Packing
 from jaxdec.run.processes import Processes
 from jaxdec.run.shares import Shares
-from jaxdec.run.step import NodeStep, OverlappedGossip, make_node_step
 from jaxdec.run.tasks.objective import MeshObjective, Objective
-from jaxdec.run.train_step import TrainStep
 from jaxdec.topology import Topology
 from jaxdec.workdir import array_names, evaluation_point, scale_state
 from jaxdec.workdir.state import AXES, TrainState, state_shapes

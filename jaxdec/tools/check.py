@@ -51,9 +51,9 @@ from jaxdec.planning import token_cost, verdict
 from jaxdec.planning.runtime import spmd
 from jaxdec.run import build as runs
 from jaxdec.run import device_memory
+from jaxdec.run.compiled_step import TrainStep
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
-from jaxdec.run.train_step import TrainStep
 from jaxdec.tools import check_disks, check_steps, command
 from jaxdec.trainer.experiment import Experiment
 from jaxdec.xla import compiler

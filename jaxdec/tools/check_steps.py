@@ -9,11 +9,11 @@ import numpy as np
 
 from jaxdec.distributed.watchdog import MainThread
 from jaxdec.run.build import build
+from jaxdec.run.compiled_step import TrainStep
 from jaxdec.run.evaluation.evaluate import consensus_distance
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.run.run_data import RunData
-from jaxdec.run.train_step import TrainStep
 
 COMPARED_STEPS = 4
 # A few steps in bfloat16 or TensorFloat-32 amplify differences in rounding to less than this.

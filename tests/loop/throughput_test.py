@@ -13,7 +13,7 @@ import jaxdec
 from jaxdec.loop.reporting import throughput
 from jaxdec.loop.reporting.throughput import BatchClock, BatchTally, WorkCounter, count_tokens
 from jaxdec.run.build import build
-from jaxdec.run.train_step import TrainStep
+from jaxdec.run.compiled_step import TrainStep
 from jaxdec.xla.tracing import flops
 from tests.support.card import Card
 

@@ -25,7 +25,7 @@ from jaxdec.engines.simulator.clock import GradientTimes, NicQueues
 from jaxdec.errors import ConfigError
 from jaxdec.planning.runtime import fitting, options, report, traces
 from jaxdec.planning.runtime.profile import load
-from jaxdec.run.train_step import TrainStep
+from jaxdec.run.compiled_step import TrainStep
 from jaxdec.runtime_model.compute import DISTRIBUTIONS, Compute
 from jaxdec.runtime_model.model import OVERLAPS, Work, ends, step_seconds
 from jaxdec.runtime_model.network import Link, Network, NetworkRound

@@ -16,7 +16,7 @@ import jaxdec
 from experiments.float16 import run as study
 from jaxdec.errors import TrainingDivergedError
 from jaxdec.models.attention import attend
-from jaxdec.run import step
+from jaxdec.run import gradient
 from jaxdec.run.build import build
 from jaxdec.run.precision import needs_loss_scale, with_loss_scale
 from jaxdec.run.tasks import chunked, loss_scale
@@ -162,7 +162,7 @@ def test_the_gradient_and_the_scale_after_an_overflow(repeats, slope, gradient, 
         make_objective({"w": np.ones((), np.float16)}, line, batch), repeats=repeats
     )
     given = made.pure.params, made.initial_statistics, {}, batch, jax.random.key(0)
-    (_, grads), statistics, _ = jax.jit(step.make_gradient(made))(*given)
+    (_, grads), statistics, _ = jax.jit(gradient.make_gradient(made))(*given)
     assert (grads["w"], statistics.scale.exponent) == (gradient, exponent)
 
 
@@ -247,7 +247,7 @@ def test_a_run_that_keeps_overflowing_names_float16():
 def test_a_loss_that_is_not_finite_leaves_the_scale_and_is_reported():
     made = with_loss_scale(make_objective({"w": np.ones((), np.float16)}, line, SLOPES))
     given = made.pure.params, made.initial_statistics, {}, np.inf * SLOPES, jax.random.key(0)
-    (_, grads), statistics, _ = jax.jit(step.make_gradient(made))(*given)
+    (_, grads), statistics, _ = jax.jit(gradient.make_gradient(made))(*given)
     assert not np.isfinite(grads["w"])
     assert statistics.scale.exponent == 15
 

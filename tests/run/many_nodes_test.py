@@ -15,8 +15,8 @@ import scipy.sparse
 import jaxdec
 from jaxdec import topology
 from jaxdec.errors import ConfigError
+from jaxdec.run.node_step import make_node_step
 from jaxdec.run.processes import JAX_PROCESSES
-from jaxdec.run.step import make_node_step
 from jaxdec.topology import changing
 from jaxdec.trainer import arguments
 

@@ -11,7 +11,7 @@ import pytest
 import jaxdec
 from jaxdec.run import packed_state
 from jaxdec.run.build import build
-from jaxdec.run.train_step import TrainStep
+from jaxdec.run.compiled_step import TrainStep
 from jaxdec.trainer import arguments
 from jaxdec.workdir.state import TrainState
 

@@ -11,7 +11,7 @@ import pytest
 
 from jaxdec.planning import token_cost
 from jaxdec.planning.runtime import spmd
-from jaxdec.run.train_step import TrainStep
+from jaxdec.run.compiled_step import TrainStep
 from jaxdec.xla.scheduling import late_gather, streams
 from tests.support import runs
 

@@ -14,7 +14,7 @@ from jaxdec.config import factories
 from jaxdec.config.settings import resolve
 from jaxdec.errors import ConfigError
 from jaxdec.loop.reporter import Reporter
-from jaxdec.run.step import make_node_step
+from jaxdec.run.node_step import make_node_step
 from jaxdec.tools import sweep
 from jaxdec.topology.redraw import Redrawn
 from jaxdec.trainer import arguments

@@ -30,12 +30,12 @@ from jaxdec.loop.reporting.metrics import StepClock
 from jaxdec.loop.run_context import keep_compiled
 from jaxdec.planning.runtime.traces import step_seconds
 from jaxdec.run.build import build
+from jaxdec.run.compiled_step import TrainStep
 from jaxdec.run.evaluation.evaluate import Evaluation
+from jaxdec.run.node_step import make_node_step
 from jaxdec.run.optimizer.algorithm import Algorithm
-from jaxdec.run.step import make_node_step
 from jaxdec.run.tasks.classification import token_scores
 from jaxdec.run.tasks.tracing import make_objective
-from jaxdec.run.train_step import TrainStep
 from jaxdec.trainer.trainer import train_and_evaluate
 from jaxdec.workdir import stored
 from jaxdec.workdir.state import AXES, TrainState

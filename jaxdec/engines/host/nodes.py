@@ -24,8 +24,8 @@ from jaxdec.engines.host.exchange import BackgroundExchange
 from jaxdec.engines.host.rounds import NeighbourTable
 from jaxdec.engines.host.stages import AXIS, StagedProgram
 from jaxdec.engines.node import NodeModel, make_gradient_fn
+from jaxdec.run.node_step import make_node_step, shared_key
 from jaxdec.run.program import Program
-from jaxdec.run.step import make_node_step, shared_key
 from jaxdec.run.tasks.objective import WEIGHT
 from jaxdec.workdir.state import TrainState
 

@@ -29,9 +29,9 @@ from jaxdec.engines.host.exchange import BackgroundExchange
 from jaxdec.engines.host.rounds import NeighbourTable
 from jaxdec.gossip import PrecomputedGossip
 from jaxdec.gossip.packing import unravel
+from jaxdec.run.node_step import shared_key
 from jaxdec.run.optimizer import infinite_entries
 from jaxdec.run.program import Program
-from jaxdec.run.step import shared_key
 from jaxdec.xla.calls import determinism, donation
 
 

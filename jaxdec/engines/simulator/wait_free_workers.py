@@ -23,9 +23,9 @@ from jaxdec.engines.simulator.mailboxes import EMPTY, Mailbox, MailboxCall, Mail
 from jaxdec.engines.simulator.tape import put, take
 from jaxdec.run import execution, plateau, schedules
 from jaxdec.run.logged_loss import Follow, is_followed
+from jaxdec.run.node_step import shared_key
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
-from jaxdec.run.step import shared_key
 from jaxdec.workdir.state import TrainState
 from jaxdec.xla import internals
 from jaxdec.xla.calls import determinism

@@ -20,11 +20,11 @@ from jaxdec.distributed.placement import Placement
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import exchange
 from jaxdec.planning.runtime.fitting import Point
+from jaxdec.run.compiled_step import TrainStep
 from jaxdec.run.processes import JAX_PROCESSES
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.run.run_data import RunData
-from jaxdec.run.train_step import TrainStep
 
 
 def slowest(seconds: float) -> float:

@@ -23,6 +23,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.gossip.gossip import PUSH_SCOPE
 from jaxdec.models.adapters.base import by_name, pick_leaves, replace_leaves
+from jaxdec.run.node_step import shared_key
 from jaxdec.run.optimizer import (
     chosen_rounds,
     infinite_entries,
@@ -35,7 +36,6 @@ from jaxdec.run.optimizer.optimizer_layout import OptimizerLayout
 from jaxdec.run.optimizer.phases import Pattern
 from jaxdec.run.optimizer.shared_state import StateSharing
 from jaxdec.run.optimizer.traffic import UpdateTraffic
-from jaxdec.run.step import shared_key
 from jaxdec.run.tasks import assignments
 from jaxdec.run.tasks.assignments import ASSIGNED
 from jaxdec.run.tasks.objective import MODEL_STATE, WEIGHT, Objective

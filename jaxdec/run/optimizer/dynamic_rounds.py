@@ -17,10 +17,10 @@ from jaxdec.config.settings import Settings
 from jaxdec.gossip import Gossip
 from jaxdec.gossip.dynamic_graph import DynamicGraphGossip, EdgeArrays
 from jaxdec.models.adapters.base import pick_leaves, replace_leaves
+from jaxdec.run.node_step import NodeStep
 from jaxdec.run.optimizer import clocks
 from jaxdec.run.optimizer.chosen_rounds import GossipCall
 from jaxdec.run.optimizer.phases import LEAST_STEPS, Pattern
-from jaxdec.run.step import NodeStep
 from jaxdec.run.tasks.objective import WEIGHT
 from jaxdec.run.tasks.pooling import SUMS
 from jaxdec.topology import blocks
