@@ -13,6 +13,7 @@ FEATURES = {
     ("llama20m", "int2"): ("int2", ["wire_dtype=int2"]),
     ("llama20m", "int4"): ("int4", ["wire_dtype=int4"]),
     ("llama20m", "deterministic"): ("`deterministic=True`", ["deterministic=True"]),
+    ("llama20m", "plain_loss"): ("no `fused_loss`", ["disable_passes=fused_loss"]),
     ("resnet20", "deterministic"): ("`deterministic=True`", ["deterministic=True"]),
     ("resnet20", "ad_psgd"): ("simulated AD-PSGD", AD_PSGD),
     ("resnet20", "host_data"): ("no `data_on_device`", ["disable_passes=data_on_device"]),

@@ -1,6 +1,6 @@
 """Examples from which a device makes the batches itself, given indices and random draws."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -13,6 +13,8 @@ from jaxdec.data.indexed import ArraySource
 from jaxdec.data.text.tokens import Windows
 from jaxdec.data.vision import images
 
+Put = Callable[[PyTree], PyTree]
+
 
 class Resident(NamedTuple):
     """A split in the form that a device keeps.
@@ -23,23 +25,28 @@ class Resident(NamedTuple):
         examples, 1 + draws]. Those are each example's index and the results of `draw`.
       draw: Returns the random integers [examples, draws] that augment some examples, if any.
       check: Raises a `ConfigError` if a device cannot hold the values. It reads all of them.
-      join: Joins the `arrays` on the device, if the host has them in pieces.
+      join: Returns the device's copy of `arrays`, given a function that copies host arrays.
     """
 
     arrays: PyTree
     take: Callable[[PyTree, jax.Array], Batch]
     draw: Callable[[int, np.random.Generator], np.ndarray] | None = None
     check: Callable[[], None] = lambda: None
-    join: Callable[[PyTree], PyTree] = lambda arrays: arrays
+    join: Callable[[PyTree, Put], PyTree] = lambda arrays, put: put(arrays)
+
+    @property
+    def tables(self) -> list[Batch]:
+        """The `arrays` if they are a user's, whose rows are the examples as they are."""
+        return self.arrays if self.take is _take_rows else []
 
 
 def as_resident(examples: Any) -> Resident | None:
     """Returns the split of which `examples` may be a subset, or None if only a host can read it."""
     source, _ = in_whole(examples, np.zeros(0, int))
     if type(source) is ArraySource:
-        return Resident(source.tree, _take_rows, check=source.check_all)
+        return of_tables([source])
     if type(source) is Windows and all(x.dtype.isnative for x in source.pieces):
-        return Resident(source.pieces, _take_tokens, join=jnp.concatenate)
+        return Resident(source.pieces, _take_tokens, join=lambda x, put: jnp.concatenate(put(x)))
     if not isinstance(source, images.ImageExamples):
         return None
     arrays = source.images, source.groups, source.levels
@@ -47,6 +54,21 @@ def as_resident(examples: Any) -> Resident | None:
         return Resident(arrays, _take_images)
     is_known = source.augment is images.crop_and_flip
     return Resident(arrays, _take_images, images.draw_crops) if is_known else None
+
+
+def of_tables(sources: Sequence[ArraySource]) -> Resident:
+    """Returns the rows of several tables with the same columns, one after another."""
+
+    def check() -> None:
+        for each in sources:
+            each.check_all()
+
+    return Resident([each.tree for each in sources], _take_rows, check=check, join=_join_tables)
+
+
+def _join_tables(tables: list[Batch], put: Put) -> Batch:
+    # The device would compile a concatenation for each of thousands of nodes.
+    return put(jax.tree.map(lambda *x: np.concatenate(x), *tables) if tables[1:] else tables[0])
 
 
 def _take_rows(arrays: PyTree, draws: jax.Array) -> PyTree:

@@ -133,7 +133,11 @@ class OwnBatches:
 
 
 class OwnArrays(NodeBatches):
-    """Like `OwnBatches`, but much faster, for nodes whose data are arrays with the same columns."""
+    """Like `OwnBatches`, but much faster, for nodes whose data are arrays with the same columns.
+
+    Attributes:
+      sources: The data of each node.
+    """
 
     def __init__(
         self,
@@ -145,6 +149,8 @@ class OwnArrays(NodeBatches):
     ):
         first, parts = next(iter(own.values())), {i: np.arange(len(x)) for i, x in own.items()}
         super().__init__(first, parts, rows, seed, steps, list(own))
+        self.sources = list(own.values())
+        self._starts = np.cumsum([0, *map(len, self.sources)], dtype=np.int64)
         self._normalizer, self._structure = normalizer, jax.tree.structure(first.tree)
         self._columns = list(zip(*(jax.tree.leaves(x.tree) for x in own.values()), strict=True))
 
@@ -155,6 +161,13 @@ class OwnArrays(NodeBatches):
             for column in self._columns
         ]
         return self._checked([merge_node_axis(x.swapaxes(0, 1)) for x in leaves])
+
+    def draws(
+        self, steps: np.ndarray, nodes: np.ndarray, draw: Callable[..., np.ndarray] | None
+    ) -> np.ndarray:
+        """The indices count the rows of all `sources`, one after another."""
+        starts = self._starts[nodes, np.newaxis, np.newaxis]
+        return (super().draws(steps, nodes, draw) + starts).astype(np.int32)
 
     def _rows_of(self, nodes: np.ndarray, chosen: np.ndarray) -> Batch:
         pairs = list(zip(nodes, chosen, strict=True))

@@ -2,7 +2,7 @@
 
 import dataclasses
 import functools
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from typing import Any
 
 import jax
@@ -13,9 +13,10 @@ from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.data import resident
 from jaxdec.data.indexed import InOrder
-from jaxdec.loop.reporting.throughput import count_tokens
+from jaxdec.distributed.placement import Placement
 from jaxdec.run import device_memory
 from jaxdec.run.evaluation.evaluate import Evaluation
+from jaxdec.run.evaluation.own_tests import OwnTests
 from jaxdec.run.run import Run
 from jaxdec.xla.calls import determinism
 
@@ -38,8 +39,8 @@ class DeviceData:
 
         `step_bytes` returns the memory that a step takes on each device.
         """
-        program, split = run.program, run.data.resident
-        if split is None or program.shares or _has_padded_text(run):
+        program = run.program
+        if not _may_move(run) or program.shares or (split := run.data.resident) is None:
             return None
         if tree_bytes(split.arrays) > run.settings.steps * tree_bytes(program.abstract_batch()):
             return None  # Sending the run's batches takes less time.
@@ -51,59 +52,58 @@ class DeviceData:
         return lambda draws: take(arrays, program.placement.put_batch(draws))
 
     def move_tests(self, run: Run, evaluation: Evaluation, step_bytes: Callable[[], float]) -> None:
-        """Lets the device make the test batches of simulated nodes, if their examples fit too."""
+        """Moves each test set that fits too."""
+        if _may_move(run):
+            sets = evaluation.test_sets.items()
+            evaluation.test_sets = {name: self._moved(run, x, step_bytes) for name, x in sets}
 
-        def moved(batches: Any) -> Iterable[data.Batch]:
-            if not isinstance(batches, InOrder) or run.program.placement.mesh is not None:
-                return batches
-            split = resident.as_resident(batches.examples)
-            if split is None or split.draw or not batches.is_whole:
-                return batches
-            if (arrays := self._copy(run, split, step_bytes)) is None:
-                return batches
-            take = functools.partial(_jitted(split.take, None), arrays)
-            return _TestBatches(take, batches.indices())
-
-        evaluation.test_sets = {name: moved(x) for name, x in evaluation.test_sets.items()}
+    def _moved(self, run: Run, batches: Any, step_bytes: Callable[[], float]) -> Any:
+        if isinstance(batches, OwnTests):
+            if batches.is_in_memory and _fits(batches.bytes, step_bytes):
+                batches.keep_on_devices()
+            return batches
+        if not (isinstance(batches, InOrder) and batches.is_whole):
+            return batches
+        split = resident.as_resident(batches.examples)
+        if split is None or split.draw or (arrays := self._copy(run, split, step_bytes)) is None:
+            return batches
+        return _TestBatches(split, arrays, batches.indices(), run.program.placement)
 
     def _copy(
         self, run: Run, split: resident.Resident, step_bytes: Callable[[], float]
     ) -> PyTree | None:
         placement = run.program.placement
-        if PASS in run.settings.disable_passes or device_memory.limit() is None:
-            return None
-        if jax.process_count() > 1:
-            return None
         key = placement.mesh or placement.device, *map(id, jax.tree.leaves(split.arrays))
         if key not in self._copies:
-            if tree_bytes(split.arrays) > MAX_SHARE * (device_memory.free() - step_bytes()):
+            if not _fits(tree_bytes(split.arrays), step_bytes):
                 return None
             split.check()
-            self._copies[key] = split.arrays, split.join(placement.replicate(split.arrays))
+            self._copies[key] = split.arrays, split.join(split.arrays, placement.replicate)
         return self._copies[key][1]
 
 
 @dataclasses.dataclass(frozen=True)
 class _TestBatches:
-    """Batches that a device makes whenever they are iterated over."""
+    """Batches that the devices make from their `arrays` whenever they are iterated over."""
 
-    take: Take
+    split: resident.Resident
+    arrays: PyTree
     indices: list[np.ndarray]
+    placement: Placement
 
     def __iter__(self) -> Iterator[data.Batch]:
-        return (self.take(rows[:, np.newaxis].astype(np.int32)) for rows in self.indices)
+        for rows in self.indices:
+            take = _jitted(self.split.take, self.placement.shared(self.placement.row_specs(rows)))
+            yield take(self.arrays, rows[:, np.newaxis].astype(np.int32))
 
 
-def _has_padded_text(run: Run) -> bool:
-    """Returns whether counting a batch's tokens needs its values, which the host must then have."""
+def _may_move(run: Run) -> bool:
+    is_allowed = PASS not in run.settings.disable_passes and jax.process_count() == 1
+    return is_allowed and device_memory.limit() is not None
 
-    def count(value: int) -> int:
-        like = run.program.batches[0]
-        return count_tokens(
-            jax.tree.map(lambda x: np.full((1, *x.shape), value).astype(x.dtype), like)
-        )
 
-    return len({count(-1), count(0), count(1)}) > 1
+def _fits(size: int, step_bytes: Callable[[], float]) -> bool:
+    return size <= MAX_SHARE * (device_memory.free() - step_bytes())
 
 
 @functools.lru_cache(8)

@@ -133,7 +133,7 @@ class Reporter:
         self.step = self.saved = int(context.state.step)
         self.timer = SaveTimer(run.config.checkpoint_minutes)
         self.due = DueReports(False, False, False)
-        self.clock = BatchClock(run.program.first_steps, WorkCounter(run.program))
+        self.clock = BatchClock(run.program.first_steps, WorkCounter(run.program, run.data))
         self.window = MetricBuffer(run.program.placement, context.window)
         bad_columns = functools.partial(_bad_columns, context, self.step)
         self.failures = DivergenceTracker(run.program, context.non_finite, bad_columns)

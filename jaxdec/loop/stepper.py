@@ -81,7 +81,8 @@ class Stepper:
         frozen = [jax.device_put(x.program.model.frozen) for x in (runs[:1] if is_shared else runs)]
         own = [batched.rate_and_seed(x.settings, rate) for x, rate in zip(runs, rates, strict=True)]
         self._others = [(frozen[i % len(frozen)], x) for i, x in enumerate(jax.device_put(own))]
-        may_loop = len({(run.data.reads_table, run.data.resident is None) for run in runs}) == 1
+        kinds = {"table" if x.data.reads_table else x.data.resident is None for x in runs}
+        may_loop = len(kinds) == 1  # The first run decides for all.
         self.execution = self._choose(programs.step_one, may_loop=may_loop)
         width = max(len(runs), programs.width)
         can_stack = is_shared and width > 1 and batched.can_stack(runs, self.execution)

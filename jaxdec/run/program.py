@@ -30,6 +30,7 @@ from jaxdec.run.optimizer.dynamic_rounds import DynamicRounds
 from jaxdec.run.packed_state import Packing
 from jaxdec.run.processes import Processes
 from jaxdec.run.shares import Shares
+from jaxdec.run.tasks import fused_loss
 from jaxdec.run.tasks.objective import MeshObjective, Objective
 from jaxdec.topology import Topology
 from jaxdec.workdir import array_names, evaluation_point, scale_state
@@ -95,11 +96,13 @@ class Program:
     @property
     def mesh_objective(self) -> MeshObjective:
         """The model and loss as a pure function, adapted to inputs that are sharded on a mesh."""
+        is_on_one_gpu = self.placement.mesh is None and self.placement.platform == "gpu"
         return MeshObjective(
             **vars(self.objective),
             gathers=self.gossip.specs is not None and self.settings.mesh.model_parallel == "fsdp",
             specs=self.gossip.specs,
             disable_passes=self.settings.disable_passes,
+            fuses_loss=is_on_one_gpu and fused_loss.PASS not in self.settings.disable_passes,
         )
 
     @property

@@ -10,7 +10,7 @@ import numpy as np
 from jaxdec import data
 from jaxdec.config.settings import Settings
 from jaxdec.data import partition, prefetch, sources
-from jaxdec.data.resident import Resident, as_resident
+from jaxdec.data.resident import Resident, as_resident, of_tables
 from jaxdec.distributed.placement import Placement
 from jaxdec.run import reading
 from jaxdec.run.processes import Processes
@@ -102,7 +102,10 @@ class RunData:
     @functools.cached_property
     def resident(self) -> Resident | None:
         """The training examples in the form that a device keeps, if they have one."""
-        return None if self.dataset.train is None else as_resident(self.dataset.train)
+        if self.dataset.train is not None:
+            return as_resident(self.dataset.train)
+        batches = self.node_batches(self.own_nodes) if self.reads_table else None
+        return of_tables(batches.sources) if isinstance(batches, sources.OwnArrays) else None
 
     def batches(self, start: int = 0) -> Iterator[data.Batch]:
         """Returns the batches of `source_nodes`, beginning at step `start`."""

@@ -14,6 +14,7 @@ from jaxdec.xla.tracing.jaxprs import first_unknown
 NAMES = (
     "cpu_rewrites",
     "data_on_device",
+    "fused_loss",
     "hierarchical_gossip",
     "kernel_gradients",
     "late_gather",

@@ -16,6 +16,7 @@ from jaxdec.data.vision import images
 from jaxdec.distributed.placement import Placement
 from jaxdec.errors import ConfigError
 from jaxdec.loop import device_data
+from jaxdec.run.evaluation.own_tests import OwnTests
 from tests import ON_GPUS
 from tests.support.card import Card
 
@@ -31,6 +32,7 @@ SPLITS["subset"] = Subset(SPLITS["augmented"], RNG.permutation(40)[:30])
 FILES = tokens.TokenShards([RNG.integers(2**16, size=n).astype(np.uint16) for n in (61, 3, 44)])
 SPLITS["tokens"] = tokens.Windows(FILES, FILES.ends, context=4)
 TRAIN = {"x": RNG.normal(size=(96, 8)).astype("f"), "y": RNG.normal(size=96).astype("f")}
+OWN = jaxdec.each_node(lambda i: jax.tree.map(lambda x: x[20 * i : 21 * i + 9], TRAIN))
 
 
 @pytest.mark.gpu("arrays", "subset")
@@ -42,7 +44,7 @@ def test_a_device_makes_the_batches_of_the_host(name, monkeypatch):
     batches = NodeBatches(examples, parts, batch_size=4, seed=5, steps=9)
     expected = jax.tree.map(lambda *x: np.concatenate(x), *(batches[i] for i in range(2, 9)))
     draws = batches.draws(*all_pairs(np.arange(2, 9), 3), split.draw)
-    made = jax.jit(split.take)(split.join(split.arrays), draws)
+    made = jax.jit(split.take)(split.join(split.arrays, jax.device_put), draws)
     jax.tree.map(np.testing.assert_array_equal, made, jax.device_put(expected))
     jax.tree.map(np.testing.assert_array_equal, batches.of_steps(2, 7), expected)
 
@@ -90,8 +92,10 @@ def fit(passes=SINGLE, loss=loss, **fields):
         dict(lift="mesh", nodes=2, mesh={"data": 2}),
         dict(passes=[], skip_batches=[(2, 4)], log_every=4),
         dict(passes=[], engine="async", clock={"seconds": 0.1}, topology="ring"),
+        dict(train=OWN),
+        dict(train=OWN, passes=[], engine="async", clock={"seconds": 0.1}, topology="ring"),
     ],
-    ids=["skipping", "reshuffled", "shared devices", "mesh", "loop", "tape"],
+    ids=["skipping", "reshuffled", "shared devices", "mesh", "loop", "tape", "own", "own tape"],
 )
 def test_a_run_has_the_bits_of_one_with_its_data_on_the_host(fields, copies):
     expected = fit(**fields | {"passes": [*fields.get("passes", SINGLE), device_data.PASS]})
@@ -103,12 +107,30 @@ def test_a_run_has_the_bits_of_one_with_its_data_on_the_host(fields, copies):
 
 @pytest.mark.slow
 @pytest.mark.gpu("small")
-@pytest.mark.parametrize("passes", [[], SINGLE], ids=["small", "large"])
-def test_test_sets_on_the_device_give_the_same_scores(passes, copies):
-    fields = dict(test=jax.tree.map(lambda x: x[:23] + 1, TRAIN), eval_batch=5, eval_every=4)
-    expected = fit([*passes, device_data.PASS], **fields).history
-    found = fit(passes, **fields).history
+@pytest.mark.parametrize(
+    "fields",
+    [{"passes": []}, {}, dict(lift="mesh", nodes=16), dict(lift="mesh", nodes=2, mesh={"data": 2})],
+    ids=["small", "large", "shared devices", "mesh"],
+)
+def test_test_sets_on_the_device_give_the_same_scores(fields, copies, monkeypatch):
+    fields = fields | dict(test=jax.tree.map(lambda x: x[:23] + 1, TRAIN), eval_batch=6)
+    on_host = [*fields.get("passes", SINGLE), device_data.PASS]
+    expected = fit(eval_every=4, **fields | {"passes": on_host}).history
+    monkeypatch.setattr(Placement, "put", None)  # No batch goes through the host.
+    found = fit(eval_every=4, **fields).history
     assert copies() == 2
+    for name in ("eval/loss", "eval/loss_nodes"):
+        np.testing.assert_equal(found[name], expected[name])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("copies")
+def test_the_nodes_own_test_sets_are_sent_once(monkeypatch):
+    expected = fit(ON_HOST, test=OWN, eval_every=3).history
+    passes, read = [], OwnTests._on_host
+    monkeypatch.setattr(OwnTests, "_on_host", lambda x: passes.append(x) or read(x))
+    found = fit(test=OWN, eval_every=3).history
+    assert len(passes) == 1
     for name in ("eval/loss", "eval/loss_nodes"):
         np.testing.assert_equal(found[name], expected[name])
 
@@ -163,7 +185,8 @@ def test_data_of_which_a_run_reads_little_stays_on_the_host(copies):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("length", [8, 3])
-def test_the_tokens_of_text_are_still_counted(length, copies):
+def test_the_tokens_of_text_are_still_counted(length, copies, monkeypatch):
+    monkeypatch.setattr(NodeBatches, "of_steps", None)  # The host makes no batch.
     text = {"tokens": np.ones((32, 8), np.int32)}
     text |= {"attention_mask": np.tile(np.arange(8) < length, (32, 1))} if length < 8 else {}
     summary = fit([], lambda w, batch: jnp.mean(batch["tokens"] @ w), train=text).summary

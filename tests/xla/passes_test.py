@@ -102,7 +102,7 @@ def test_fsdp_sees_into_the_new_implementation_of_checkpoint(monkeypatch):
 
 def test_every_pass_is_tested_and_documented():
     elsewhere = {"hierarchical_gossip", "second_stream", "shared_executables", "step_loop"}
-    elsewhere |= {"packed_state", "data_on_device", "kernel_gradients"}
+    elsewhere |= {"packed_state", "data_on_device", "kernel_gradients", "fused_loss"}
     assert {*RUNS, *elsewhere} == set(passes.NAMES)
     assert all(f"| `{name}` |" in (ROOT / "docs/passes.md").read_text() for name in passes.NAMES)
 

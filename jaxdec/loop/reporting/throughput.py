@@ -1,6 +1,7 @@
 """Measures tokens per second, model FLOPs utilization (MFU) and the wait for data."""
 
 import contextlib
+import functools
 import math
 import operator
 import time
@@ -46,19 +47,36 @@ class BatchTally(NamedTuple):
 
 
 class WorkCounter:
-    """Returns the work in a run's batch on the host, which has a leading axis of nodes."""
+    """Returns the work in a run's batch, which has a leading axis of nodes.
 
-    def __init__(self, program: Program):
-        self._program = program
+    Args:
+      program: What the run computes.
+      run_data: Its data, if a device may make the batches. Reading their padding would wait for
+        the device, so each of their rows counts with the mean of all training examples.
+    """
+
+    def __init__(self, program: Program, run_data: RunData | None = None):
+        self._program, self._data = program, run_data
         self._peak_seconds: dict[Hashable, float] = {}
 
     def __call__(self, batch: data.Batch) -> BatchTally:
         shapes = _shapes(batch)
         if shapes not in self._peak_seconds:
             self._peak_seconds[shapes] = _peak_seconds(self._program, batch)
-        nodes = len(jax.tree.leaves(batch)[0])
-        peak_seconds = nodes * self._peak_seconds[shapes]
-        return BatchTally(nodes, count_tokens(batch), peak_seconds, pairs=_count_pairs(batch))
+        first = jax.tree.leaves(batch)[0]
+        if isinstance(first, jax.Array) and (means := self._means_of_rows):
+            tokens, pairs = (math.prod(first.shape[:2]) * x for x in means)
+        else:
+            tokens, pairs = count_tokens(batch), _count_pairs(batch)
+        return BatchTally(len(first), tokens, len(first) * self._peak_seconds[shapes], pairs=pairs)
+
+    @functools.cached_property
+    def _means_of_rows(self) -> list[float]:
+        """The tokens and the sentence pairs in a row of the user's arrays, or [] for other data."""
+        split = self._data and self._data.resident
+        tables = [jax.tree.map(lambda x: x[np.newaxis], x) for x in split.tables] if split else []
+        rows = sum(jax.tree.leaves(each)[0].shape[1] for each in tables)
+        return [sum(map(f, tables)) / rows for f in (count_tokens, _count_pairs)] if rows else []
 
 
 class Throughput:

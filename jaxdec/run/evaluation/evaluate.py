@@ -1,6 +1,5 @@
 """Evaluates the mean model and each node's model, and measures their consensus distance."""
 
-import dataclasses
 import functools
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -293,10 +292,10 @@ class Evaluation:
         frozen: PyTree,
     ) -> dict[str, np.ndarray]:
         """Returns the mean model's metrics on the pooled test sets, and each node's on its own."""
-        placement, models = dataclasses.replace(self._placement, batch_axes=()), mean()
+        placement, models = self._placement, mean()
         sums: own_tests.Sums = {}
         for number, (batch, counts) in enumerate(batches):
-            placed = placement.put_batch(batch), placement.replicate(np.uint32(number))
+            placed = batch, placement.replicate(np.uint32(number))
             pair = self._own_scores()((params, statistics), models, frozen, *placed)
             own_tests.add(sums, jax.tree.map(placement.fetch, pair), counts)
         found = own_tests.summary(self._sum_over_all_nodes(sums), self._scored, self._pooling)
@@ -330,7 +329,11 @@ class Evaluation:
         if placement.mesh is None:
             return [self._scores(*mean, frozen, *each) for each in group]
         padded = group + group[-1:] * (placement.n - len(group))
-        stacked = placement.put(jax.tree.map(lambda *xs: np.stack(xs), *padded), specs)
+        if isinstance(jax.tree.leaves(group)[0], jax.Array):
+            rows, *_ = jax.tree.leaves(placement.shardings(specs))
+            stacked = _stacker(rows, placement.stacked)(padded)
+        else:
+            stacked = placement.put(jax.tree.map(lambda *xs: np.stack(xs), *padded), specs)
         return self._score_stacked(mean, frozen, stacked, range(len(group)))
 
     def _score_stacked(
@@ -424,6 +427,16 @@ def _mean_in_shares(placement: Placement, specs: PyTree, params: PyTree, *others
     params = jax.lax.with_sharding_constraint(params, placement.shardings(shares))
     mean, statistics = mean_of_nodes(params, *others)
     return jax.lax.with_sharding_constraint(mean, placement.shared(shares)), statistics
+
+
+@functools.lru_cache(8)
+def _stacker(*shardings: Any) -> Callable[[list[_Numbered]], PyTree]:
+    """Returns a function that stacks batches on the devices, and their numbers, over the nodes."""
+
+    def stack(group: list[_Numbered]) -> PyTree:
+        return jax.tree.map(lambda *xs: jnp.stack(xs), *group)
+
+    return determinism.jit(stack, out_shardings=shardings)
 
 
 def _groups(batches: Iterable[PyTree], size: int) -> Iterator[list[_Numbered]]:

@@ -1,5 +1,6 @@
 """Batches each node's own test set, and summarizes the nodes' metrics on these sets."""
 
+import dataclasses
 import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any
@@ -7,10 +8,11 @@ from typing import Any
 import jax
 import numpy as np
 
+from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
 from jaxdec.data import prefetch
-from jaxdec.data.dataset import Examples
-from jaxdec.data.indexed import Selections
+from jaxdec.data.dataset import Examples, in_whole
+from jaxdec.data.indexed import ArraySource, Selections
 from jaxdec.data.normalize import format_shapes
 from jaxdec.distributed.placement import Placement
 from jaxdec.errors import ConfigError
@@ -27,7 +29,7 @@ class OwnTests:
 
     A loss returns a mean, so a batch cannot be padded with examples. Batch sizes are powers of two
     instead, which keeps the number of compilations small, and a node with too few examples left
-    sits a batch out. Each item is a batch and the number of each node's examples in it.
+    sits a batch out. Each item is a batch on the devices, and each node's number of examples in it.
 
     Args:
       own: The test set of each of the placement's own nodes, or None if it has none.
@@ -52,6 +54,8 @@ class OwnTests:
     ):
         self._budget, self.coupled, self.joined = budget, coupled, joined
         self._own, self._nodes, self._rows = own, placement.own, rows
+        self._placement = dataclasses.replace(placement, batch_axes=())
+        self._kept: list[tuple[PyTree, np.ndarray]] = []
         self._sizes = placement.gather_own(np.array([len(each or ()) for each in own]))
         firsts = [each.take(np.zeros(1, int)) for each in own if each]
         if len(shapes := sorted(set(map(format_shapes, firsts)))) > 1:
@@ -62,7 +66,27 @@ class OwnTests:
         zeros = jax.tree.map(lambda x: np.zeros((1, *x.shape[1:]), x.dtype), like)
         self._filler = firsts[0] if firsts else zeros
 
+    @property
+    def is_in_memory(self) -> bool:
+        """Whether the examples are a user's arrays, which give the same batches every time."""
+        wholes = (in_whole(each, np.zeros(0, int))[0] for each in self._own if each)
+        return all(type(each) is ArraySource for each in wholes)
+
+    @property
+    def bytes(self) -> int:
+        """The size of all batches."""
+        rows = sum(int(counts.max()) for _, counts in self._schedule())
+        return len(self._nodes) * rows * tree_bytes(self._filler)
+
+    def keep_on_devices(self) -> None:
+        """Makes the batches only once."""
+        self._kept = list(self)
+
     def __iter__(self) -> Iterator[tuple[PyTree, np.ndarray]]:
+        put = self._placement.put_batch
+        return iter(self._kept) if self._kept else ((put(x), n) for x, n in self._on_host())
+
+    def _on_host(self) -> Iterator[tuple[PyTree, np.ndarray]]:
         schedule = list(self._schedule())
         chosen = [
             (each, first[node] + np.arange(counts[node]))

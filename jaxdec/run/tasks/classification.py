@@ -13,7 +13,7 @@ from jaxdec.models import node_mesh
 from jaxdec.models.gpt import Gpt
 from jaxdec.models.pure import outputs
 from jaxdec.models.tied import tied_logits
-from jaxdec.run.tasks import chunked
+from jaxdec.run.tasks import chunked, fused_loss
 
 # A device computes this many of a GPT's logits at a time (128 MB in float32), or those of one
 # position. While it trains a large output layer, it takes up to eight times as many.
@@ -129,15 +129,20 @@ def scores_with_top5(
     return _means(_sums(logits, labels, 0.0) | {"top5_accuracy": correct}, labels)
 
 
-def _sums(logits: jax.Array, labels: jax.Array, label_smoothing: float) -> dict[str, jax.Array]:
+def _sums(
+    logits: jax.Array,
+    labels: jax.Array,
+    label_smoothing: float,
+    score: Callable[..., tuple[jax.Array, jax.Array]] = token_scores,
+) -> dict[str, jax.Array]:
     """Returns a dict with the summed cross-entropy and the number of correct predictions.
 
     With label smoothing, the dict has both the smoothed and the plain cross-entropy.
     """
-    smoothed, correct = token_scores(logits, labels, label_smoothing)
+    smoothed, correct = score(logits, labels, label_smoothing)
     sums = {"smoothed": smoothed, "accuracy": correct}
     if label_smoothing:
-        sums["loss"] = token_scores(logits, labels)[0]
+        sums["loss"] = score(logits, labels)[0]
     return sums
 
 
@@ -155,7 +160,8 @@ def _gpt_sums(
 ) -> dict[str, jax.Array]:
     """Like `_sums`, for the inputs of a GPT's output layer, which FSDP gathers only once."""
     head = node_mesh.gather(model.output_weights())
-    score = functools.partial(_sums, label_smoothing=label_smoothing)
+    form = fused_loss.token_scores if fused_loss.is_used.value else token_scores
+    score = functools.partial(_sums, label_smoothing=label_smoothing, score=form)
     if labels_BxT.size * len(head) <= MAX_LOGITS:
         return score(tied_logits(features_BxTxD, head).astype(jnp.float32), labels_BxT)
     # Each chunk reads and writes the layer's whole gradient, which would dominate a smaller chunk.

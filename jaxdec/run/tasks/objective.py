@@ -17,7 +17,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.models import node_mesh
 from jaxdec.models.adapters.base import by_name, pick_leaves, replace_leaves
 from jaxdec.models.pure import Pure
-from jaxdec.run.tasks import assignments
+from jaxdec.run.tasks import assignments, fused_loss
 from jaxdec.run.tasks.assignments import StateWithAssignments
 from jaxdec.run.tasks.pooling import Pooling
 from jaxdec.workdir import scale_state
@@ -197,11 +197,13 @@ class MeshObjective(Objective):
         parallelism.
       specs: The PartitionSpecs of the parameters, or None if they are not sharded.
       disable_passes: The optimizations to leave out. See `xla.passes`.
+      fuses_loss: Whether the built-in loss of a language model takes the form of `fused_loss`.
     """
 
     gathers: bool = False
     specs: PyTree = None
     disable_passes: frozenset[str] = frozenset()
+    fuses_loss: bool = False
 
     @property
     def orders_products(self) -> bool:
@@ -230,7 +232,7 @@ class MeshObjective(Objective):
                 return late_gather.gather_first(jaxpr, weights, node_mesh.gather)
             return late_gather.insert(jaxpr, weights, node_mesh.gather)
 
-        with node_mesh.record_mesh(fsdp=self.gathers):
+        with node_mesh.record_mesh(fsdp=self.gathers), fused_loss.is_used(self.fuses_loss):
             return meshless.call(single_device, *args, rewrite=gather if self.gathers else None)
 
 
