@@ -35,6 +35,7 @@ def assert_has_model(result, model):
 
 @pytest.mark.weekly("host")
 @pytest.mark.parametrize("engine", ["host", pytest.param("async", marks=pytest.mark.oldest)])
+@pytest.mark.in_ci
 def test_a_run_resumes_after_a_kill_in_the_middle_of_a_save(engine, tmp_path):
     fields = dict(engine=engine, watchdog_seconds=2.0) | (
         dict(steps=10**6, stop_at=3, log_every=10**6) if engine == "async" else {}

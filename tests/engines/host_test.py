@@ -170,6 +170,7 @@ ALGORITHMS = {
 @pytest.mark.slow
 @pytest.mark.weekly("Adam on a star*", "SGD in matchings*", "accumulated Adam")
 @pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.in_ci
 def test_every_algorithm_matches_simulated_nodes(name, monkeypatch):
     monkeypatch.setattr(buckets, "members", lambda leaves, least: [(0,), (1, 2, 3), (4, 5)])
     config = host_runs.config_of("accumulated Adam", "host")

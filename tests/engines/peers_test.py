@@ -407,7 +407,7 @@ def test_an_exact_average_that_rounds_resumes_and_is_restored(wire, tmp_path, mo
 
 
 @pytest.mark.slow
-@pytest.mark.in_ci
+@pytest.mark.release
 def test_automatic_local_steps_are_chosen_once_and_kept(hub, tmp_path, monkeypatch, capsys):
     """The second peer takes them from the hub, and the first resumes without that hub."""
     monkeypatch.setenv("JAXDEC_HUB", hub.options().hub)
@@ -455,7 +455,7 @@ def test_measuring_the_steps_leaves_the_model_and_a_restored_state_alone(tmp_pat
 
 
 @pytest.mark.slow
-@pytest.mark.in_ci
+@pytest.mark.release
 def test_a_lone_sparse_peer_matches_the_simulation_and_saves_an_update_in_flight(
     tmp_path, monkeypatch
 ):

@@ -117,6 +117,7 @@ def tuned_briefly(model):
     ],
     ids=str,
 )
+@pytest.mark.in_ci
 def test_logits_match_before_training_and_after_export(family, options, tmp_path, monkeypatch):
     base = save(family, tmp_path / "base")
     model = from_pretrained(base, **options)
@@ -304,6 +305,7 @@ def test_a_packed_batch_has_the_loss_of_its_examples_in_transformers(tmp_path):
     assert (loss, metrics["weight"]) == (pytest.approx(np.mean(losses), abs=1e-5), len(losses))
 
 
+@pytest.mark.in_ci
 def test_the_manual_runs(tmp_path, monkeypatch):
     """Runs the page's commands and then its programs, with a tiny model and fewer steps."""
     monkeypatch.chdir(tmp_path)

@@ -39,7 +39,7 @@ SCHEDULES, GROUPS = 200, 10
 @pytest.mark.slow
 @kinds
 @pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 15), marks=pytest.mark.weekly)])
-@pytest.mark.in_ci
+@pytest.mark.release
 def test_fixed_schedules_of_faults_break_no_invariant(kind, seeds):
     for seed in seeds:
         simulate(kind, seed)
@@ -55,7 +55,7 @@ def test_schedules_of_faults_break_no_invariant(group):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", REGRESSIONS)
-@pytest.mark.in_ci
+@pytest.mark.release
 def test_a_schedule_that_has_broken_the_protocol_passes(name):
     play(REGRESSIONS[name])
 

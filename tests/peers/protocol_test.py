@@ -178,7 +178,7 @@ def test_a_final_model_of_many_chunks_arrives_intact(hub):
     assert np.array_equal(toy.finish()[1][0], toy.x)
 
 
-@pytest.mark.in_ci
+@pytest.mark.release
 def test_revoking_closes_the_hub_and_the_direct_path(hub):
     hub.invite("ada")
     identity = certificates.KeyAndCertificate()
@@ -242,7 +242,7 @@ def test_a_hub_admits_only_its_members_and_is_recognized(hub):
         connect(found)
 
 
-@pytest.mark.in_ci
+@pytest.mark.release
 def test_another_protocol_is_refused(hub):
     hub.with_documents(lambda documents: documents.write("protocol", 99))
     with pytest.raises(ConfigError, match="uses protocol 99"), Peer(hub.options()):

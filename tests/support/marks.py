@@ -28,6 +28,18 @@ STABLE = (
     "tests/peers/",
     "tests/trainer/finetune_",
 )
+# These are the other tests of peers, fine-tuning and the host engine. `make test-release` runs the
+# slow ones, and CI only those that are marked `in_ci`.
+BEFORE_RELEASE = (
+    "tests/engines/disks_",
+    "tests/engines/host_",
+    "tests/engines/mpi_features_",
+    "tests/engines/replica_",
+    "tests/engines/stages_",
+    "tests/interop/transformers_",
+    "tests/models/pretrained_",
+    "tests/models/quantization_",
+)
 SLOW_DOCTESTS = tuple(
     f"jaxdec/{name}/"
     for name in ("config", "loop", "models", "planning", "run", "studies", "tools", "workdir")
@@ -46,6 +58,10 @@ def apply_by_path(test):
         test.add_marker("oldest")
     if test.nodeid.startswith(STABLE) and has("slow", "hosts") and not has("in_ci"):
         test.add_marker("weekly")
+    is_moved = has("slow", "hosts", "torch") and not has("in_ci", "weekly")
+    if test.nodeid.startswith(BEFORE_RELEASE) and is_moved:
+        test.add_marker("weekly")
+        test.add_marker("release")
     if test.nodeid.startswith(CORE) and not has("slow", "weekly", "hosts", "cuda", "torch"):
         test.add_marker("quick")
 

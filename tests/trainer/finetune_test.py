@@ -110,7 +110,7 @@ def test_a_run_resumes_to_the_bit_and_is_evaluated_and_restored(run, files, tmp_
     assert not (tmp_path / "longer" / "frozen").exists()
 
 
-@pytest.mark.in_ci
+@pytest.mark.release
 def test_a_run_keeps_its_revision_and_refuses_changed_files(run, files, tmp_path):
     copy, model = shutil.copytree(run, tmp_path / "copy"), tmp_path / "model"
     for name in ("config.json", "pretrained.json"):
@@ -134,7 +134,7 @@ def test_a_run_keeps_its_revision_and_refuses_changed_files(run, files, tmp_path
         ({"nodes": 64}, "records fill only .* or make more rows with a smaller data.context"),
     ],
 )
-@pytest.mark.in_ci
+@pytest.mark.release
 def test_mistakes_are_one_error_before_anything_is_written(fields, message, files, tmp_path):
     with pytest.raises(ConfigError, match=message):
         train_and_evaluate(small(files, **fields), tmp_path / "run")
@@ -203,7 +203,7 @@ def test_asynchronous_workers_learn_in_bfloat16(files, tmp_path, monkeypatch):
 
 @pytest.mark.weekly("False")
 @pytest.mark.parametrize("is_changed", [False, True])
-@pytest.mark.in_ci
+@pytest.mark.release
 def test_fit_copies_the_base_model_only_if_it_was_changed(is_changed, files, tmp_path):
     model = from_pretrained(tiny_llama.folder(), lora_rank=2, lazy=not is_changed)
     if is_changed:
