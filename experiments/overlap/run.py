@@ -230,8 +230,8 @@ def planned_bytes(config: ConfigDict, run: Run, target: targets.Target) -> float
     model = ModelProfile(run.program.model_name, run.program.model.bytes)
     links = {"between": Link(target.chip.leaving_rate), "inside": Link(target.chip.link_rate)}
     profile = Profile("", "spmd", model, Compute(1.0), devices=target.hosts.count(0), **links)
-    load = options.load_of(config, profile)
-    found = options.options(profile, config, load, config.nodes, steps=5, draws=1)
+    traffic = options.traffic_of(config, profile)
+    found = options.options(profile, config, traffic, config.nodes, steps=5, draws=1)
     return next(each.nic_bytes for each in found if each.is_own)
 
 

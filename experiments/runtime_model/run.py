@@ -23,7 +23,7 @@ from experiments.runtime_model import cells, lockstep, published
 from experiments.runtime_model.cells import METHODS, Cell
 from experiments.runtime_model.predictions import predict, profile_of
 from experiments.study import Results, markdown, report
-from jaxdec.planning.runtime.options import load_of, options
+from jaxdec.planning.runtime.options import options, traffic_of
 
 HERE = pathlib.Path(__file__).parent
 UNMEASURED = "Not measured yet."
@@ -119,7 +119,7 @@ def _choice(row: list[Cell]) -> str:
     names = {"all-reduce": "all-reduce"}
     names |= {cell.config().topology.name: cell.method for cell in row[1:]}
     config, profile = row[-1].config(), profile_of(row[-1])
-    plan = options(profile, config, load_of(config, profile), row[-1].hosts)
+    plan = options(profile, config, traffic_of(config, profile), row[-1].hosts)
     unrounded = [each for each in plan if " in " not in each.name]  # No other format was measured.
     places = [names.get(each.name.split()[0]) for each in unrounded]
     return next(name for name in places if name is not None)

@@ -42,7 +42,7 @@ from jaxdec.files import json_files
 from jaxdec.loop.reporting.throughput import model_flops
 from jaxdec.planning.audit import fitted, spans_hosts, targets
 from jaxdec.planning.runtime import advice, audited, layouts, report, spmd
-from jaxdec.planning.runtime.options import load_of
+from jaxdec.planning.runtime.options import traffic_of
 from jaxdec.planning.runtime.profile import ENGINES, ModelProfile, Profile, load, with_overrides
 from jaxdec.run.build import build, objective_of
 from jaxdec.runtime_model.compute import Compute
@@ -230,7 +230,7 @@ def main(_: Sequence[str]) -> None:
                     f"{profile.engine!r}; remove --audit, or add --set engine=spmd"
                 )
         nodes = numbers(NODES.value or [str(config.nodes)])
-        sent = load_of(config, profile)
+        sent = traffic_of(config, profile)
         if audit is not None:
             sent = audited.with_send_times(sent, audit)
         profile = for_config(profile, config, audit)

@@ -107,8 +107,8 @@ def test_its_gossip_is_audited_and_its_time_planned(mine):
     assert found.phases[0].schedule is not None
     profile = calibrate.calibrate(_config(), bandwidth=1e9)
     assert (profile.model.name, profile.model.bytes) == ("Linear", 12)
-    load = options.load_of(_config(), profile)
-    assert options.options(profile, _config(), load, 4, steps=4, draws=2)
+    traffic = options.traffic_of(_config(), profile)
+    assert options.options(profile, _config(), traffic, 4, steps=4, draws=2)
 
 
 @pytest.mark.parametrize(

@@ -108,7 +108,7 @@ def test_the_plan_advises_a_method(nodes, seconds, engine, best, steps, tmp_path
     profile, _ = planned(tmp_path, 2, {"local_steps": 4}, **link)
     config = quickstart.get_config()
     config.local_steps, config.engine = 4, engine
-    text = advice.method(profile, options.load_of(config, profile), nodes)
+    text = advice.method(profile, options.traffic_of(config, profile), nodes)
     assert f"try {best} (" in text
     assert f"takes are {steps}" in text
     assert ("warning: exchanges need 110 local steps" if seconds < 0.001 else "gossip.") in text

@@ -44,8 +44,8 @@ def profile_of(devices, **fields):
 
 
 def planned(config, profile):
-    load = options.load_of(config, profile)
-    return options.options(profile, config, load, config.nodes, steps=10, draws=1)
+    traffic = options.traffic_of(config, profile)
+    return options.options(profile, config, traffic, config.nodes, steps=10, draws=1)
 
 
 @pytest.mark.slow
@@ -85,7 +85,7 @@ def test_a_plan_says_why_each_node_sends_its_own_model(fields, engine, note):
     config, profile = config_of(RING | fields), profile_of(4, engine=engine)
     own = next(each for each in planned(config, profile) if each.is_own)
     assert own.name == "alternating_exponential_ring (node to node)"
-    assert re.search(note, report.hierarchy_note(config, options.load_of(config, profile), 4))
+    assert re.search(note, report.hierarchy_note(config, options.traffic_of(config, profile), 4))
 
 
 @pytest.mark.slow
@@ -104,7 +104,7 @@ def test_plan_and_audit_follow_the_periods_of_a_registered_method():
     own = next(each for each in planned(config, profile) if each.is_own)
     assert own.nic_bytes == pytest.approx(found.per_step["host_bytes"])
     assert own.nic_bytes == pytest.approx(2 * BYTES * (1 / 8 + 1 / 24 + 1 / 48))
-    assert options.load_of(config, profile).overlap("host") == "step"
+    assert options.traffic_of(config, profile).overlap("host") == "step"
     assert own.seconds < 1.1 * profile.compute.mean
 
 

@@ -367,7 +367,7 @@ def test_names_stay_whole_in_a_narrow_terminal(tmp_path, capsys):
 
 def test_the_picture_is_drawn(tmp_path):
     profile = load(written(tmp_path))
-    sent = options.load_of(quickstart.get_config(), profile)
+    sent = options.traffic_of(quickstart.get_config(), profile)
     assert report.picture(profile, topologies.ring(4), "previous", sent).axes
 
 
@@ -401,7 +401,7 @@ def test_a_machine_is_calibrated_and_planned_for(tmp_path, monkeypatch):
     assert profile.inside.bandwidth > 1e6
     assert 0 < profile.compute.mean < runs.HANGS
     assert len(profile.calibration.points) == 2 * calibrate.SIZES
-    found = options.options(profile, config, options.load_of(config, profile), 16)
+    found = options.options(profile, config, options.traffic_of(config, profile), 16)
     assert found[0].seconds > profile.compute.mean
 
 

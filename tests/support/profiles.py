@@ -25,4 +25,4 @@ def written(folder, **changes):
 def planned(tmp_path, nodes, fields=(), **changes):
     profile, config = load(written(tmp_path, **changes)), quickstart.get_config()
     config.update_from_flattened_dict(dict(fields))
-    return profile, options.options(profile, config, options.load_of(config, profile), nodes)
+    return profile, options.options(profile, config, options.traffic_of(config, profile), nodes)

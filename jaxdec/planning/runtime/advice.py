@@ -12,7 +12,7 @@ from rich.filesize import decimal
 
 from jaxdec.peers import pacing
 from jaxdec.peers.plan import Kind
-from jaxdec.planning.runtime.options import Load
+from jaxdec.planning.runtime.options import MethodTraffic
 from jaxdec.planning.runtime.profile import Profile
 
 SHORT = 32  # Fewer local steps than this count as equal.
@@ -22,39 +22,39 @@ SETTINGS = {
 }
 
 
-def transfer_steps(profile: Profile, load: Load, nodes: int) -> dict[str, int]:
+def transfer_steps(profile: Profile, traffic: MethodTraffic, nodes: int) -> dict[str, int]:
     """Returns the steps that one exchange of each method takes, in the order of preference."""
-    int8, sparse = load.packed
+    int8, sparse = traffic.packed
 
     def steps(kind: Kind, wire: float, messages: float) -> int:
         """Without a hub, a node sends and receives so many messages."""
-        if load.peers is not None:
-            peers = dataclasses.replace(load.peers, kind=kind)
+        if traffic.peers is not None:
+            peers = dataclasses.replace(traffic.peers, kind=kind)
             return peers.pace(profile, peers.work(profile, nodes, wire)).needed
         seconds = profile.between.seconds(messages * wire * profile.model.bytes)
         return math.ceil(seconds / (profile.compute.mean + profile.update))
 
     return {
-        "DiLoCo": steps("exact", load.int2, messages=2 - 2 / nodes),
+        "DiLoCo": steps("exact", traffic.int2, messages=2 - 2 / nodes),
         "sparse updates": steps("sparse", sparse, messages=nodes - 1),
         "gossip": steps("gossip", int8, messages=1),
     }
 
 
-def method(profile: Profile, load: Load, nodes: int) -> str:
+def method(profile: Profile, traffic: MethodTraffic, nodes: int) -> str:
     """Returns a few sentences that recommend a method with local steps."""
-    steps = transfer_steps(profile, load, nodes)
+    steps = transfer_steps(profile, traffic, nodes)
     best = min(SETTINGS, key=lambda name: max(steps[name], SHORT))
     listed = ", ".join(f"{count} with {name}" for name, count in steps.items())
     text = (
         f"{nodes} nodes: for the lowest loss, try {best} ({SETTINGS[best]}). The steps that an "
         f"exchange takes are {listed}."
     )
-    if load.peers is None:
+    if traffic.peers is None:
         warning = pacing.too_many(steps[best])
     else:
-        work = load.peers.work(profile, nodes, load.wire)
-        pace = load.peers.pace(profile, work)
+        work = traffic.peers.work(profile, nodes, traffic.wire)
+        pace = traffic.peers.pace(profile, work)
         warning = pacing.warning(work, pace)
         text += (
             f" With this config, local_steps='auto' takes {pace.local_steps} local steps, "

@@ -6,7 +6,7 @@ from typing import Any
 
 from jaxdec.planning.audit.targets import Target
 from jaxdec.planning.runtime import report
-from jaxdec.planning.runtime.options import Load, load_of, options
+from jaxdec.planning.runtime.options import MethodTraffic, options, traffic_of
 from jaxdec.planning.runtime.profile import ModelProfile, Profile
 from jaxdec.run.program import Program
 from jaxdec.runtime_model.compute import Compute
@@ -32,11 +32,11 @@ def compute_seconds(results: Results) -> float:
     return _least_hidden(results)["predicted"]["compute_s"]
 
 
-def with_send_times(load: Load, results: Results) -> Load:
-    """Returns `load` with the times at which the compiler sends what depends on the gradient."""
+def with_send_times(traffic: MethodTraffic, results: Results) -> MethodTraffic:
+    """Returns `traffic` with the times at which the compiler sends what depends on the gradient."""
     own = _least_hidden(results)
     summed = results["allreduce"] or own
-    return load._replace(sent_at=tuple(own["sent_at"]), summed_at=tuple(summed["sent_at"]))
+    return traffic._replace(sent_at=tuple(own["sent_at"]), summed_at=tuple(summed["sent_at"]))
 
 
 def profile_of(target: Target, nodes: int, model: ModelProfile) -> Profile:
@@ -66,7 +66,7 @@ def plan(program: Program, target: Target, results: Results) -> dict[str, Any]:
         hidden=overlap_share(results),
         devices=profile.devices * shared,
     )
-    load = with_send_times(load_of(program.settings.config, profile), results)
+    traffic = with_send_times(traffic_of(program.settings.config, profile), results)
     return report.plan_json(
-        profile, nodes, options(profile, program.settings.config, load, nodes, draws=1)
+        profile, nodes, options(profile, program.settings.config, traffic, nodes, draws=1)
     )

@@ -106,7 +106,7 @@ class Option:
         return verdict.TrainingMethod(name, self.seconds, self.tokens, self.flags, self.caveat)
 
 
-class Load(NamedTuple):
+class MethodTraffic(NamedTuple):
     """The size of the messages that a config's algorithm sends, and when it sends them."""
 
     name: str
@@ -186,7 +186,9 @@ class Load(NamedTuple):
         return "sparse" if self.name == "sparseloco" else "float32"
 
 
-def load_of(config: ConfigDict, profile: Profile, *, tries_formats: bool = True) -> Load:
+def traffic_of(
+    config: ConfigDict, profile: Profile, *, tries_formats: bool = True
+) -> MethodTraffic:
     """Returns the size of the messages that a config's algorithm sends, and when it sends them.
 
     `profile` holds a model's size and compute times, and a cluster's link speeds. It is only used
@@ -265,7 +267,7 @@ def load_of(config: ConfigDict, profile: Profile, *, tries_formats: bool = True)
     is_compiled = profile.engine in ("spmd", "serial") and config.engine == engine_table.DEFAULT
     if uses_hub and sync is None:
         raise ConfigError(f"config.engine={config.engine!r} needs config.local_steps; try 30")
-    return Load(
+    return MethodTraffic(
         algorithm.name,
         waits,
         wire=relative_size(config.wire_dtype),
@@ -326,7 +328,7 @@ def _optimizer(config: ConfigDict, profile: Profile, objective: Objective) -> Al
 
 
 def _models_sent(optimizer: Algorithm, params: PyTree) -> tuple[tuple[float, float], ...]:
-    """Returns `Load.models`, from the calls that a user's method makes."""
+    """Returns `MethodTraffic.models`, from the calls that a user's method makes."""
     gossip = Gossip(optimizer.settings.topology, allow_unstable=True)
     sent = optimizer.bytes_by_step(gossip, params, optimizer.pattern.phases)
     counts = collections.Counter(size for _, size in sent)
@@ -355,7 +357,7 @@ def _obstacles(optimizer: Algorithm, objective: Objective) -> Iterator[tuple[str
 def options(
     profile: Profile,
     config: ConfigDict,
-    load: Load,
+    traffic: MethodTraffic,
     nodes: int,
     *,
     steps: int = 100,
@@ -373,7 +375,7 @@ def options(
     Args:
       profile: the compute times, link speeds and model size.
       config: supplies the algorithm, and the topology to include.
-      load: the size and timing of the algorithm's messages, from `load_of`.
+      load: the size and timing of the algorithm's messages, from `traffic_of`.
       nodes: the number of nodes.
       steps: the number of steps in each Monte Carlo run.
       draws: the number of Monte Carlo runs.
@@ -386,13 +388,13 @@ def options(
     config, sums = variants.with_gossip(given), given.algorithm.name == "allreduce"
     has_workers = engine_table.row(given.engine).has_workers and not sums
     origin = given if origin is None else origin
-    network = _network(load.network(profile), nodes)
-    step, draws = load.work(profile), draws if profile.compute.std else 1
+    network = _network(traffic.network(profile), nodes)
+    step, draws = traffic.work(profile), draws if profile.compute.std else 1
     summing = ENGINES[profile.engine][2]
     everyone = Everyone(nodes)
 
     def spread(
-        graph: Topology, overlap: str, work: Work, sync: SyncSchedule | None, load: Load
+        graph: Topology, overlap: str, work: Work, sync: SyncSchedule | None, traffic: MethodTraffic
     ) -> np.ndarray:
         """Returns predicted step times at three network speeds, with shape [3, Monte Carlo runs].
 
@@ -402,11 +404,11 @@ def options(
 
         def seconds(network: Network) -> np.ndarray:
             if sync is None:
-                return load.step_seconds(work, network, graph, overlap, steps=steps, draws=draws)
-            if load.peers is None:
+                return traffic.step_seconds(work, network, graph, overlap, steps=steps, draws=draws)
+            if traffic.peers is None:
                 return local_steps.step_seconds(work, network, graph, overlap, sync, draws=draws)
-            exchanged = load.peers.work(profile, nodes, work.wire)
-            speed = load.peers.speed(profile, network.between)
+            exchanged = traffic.peers.work(profile, nodes, work.wire)
+            speed = traffic.peers.speed(profile, network.between)
             return np.full(draws, peers.step_seconds(exchanged, speed, sync))
 
         return np.broadcast_to([seconds(each) for each in _errors(profile, network)], (3, draws))
@@ -418,18 +420,21 @@ def options(
         variant: ConfigDict,
         problem: str | None = None,
         is_own: bool = False,
-        wire: float = load.wire,
+        wire: float = traffic.wire,
         sync: SyncSchedule | None = None,
-        load: Load = load,
+        traffic: MethodTraffic = traffic,
     ) -> Option:
-        work, every = dataclasses.replace(load.work(profile), wire=wire), sync.every if sync else 1
-        seconds = spread(graph, overlap, work, sync, load)
+        work, every = (
+            dataclasses.replace(traffic.work(profile), wire=wire),
+            sync.every if sync else 1,
+        )
+        seconds = spread(graph, overlap, work, sync, traffic)
         # The low end pairs fast links for all-reduce with slow links for gossip; the high end does
         # the reverse.
         ratios = baseline[0] / seconds[0], baseline[2] / seconds[1], baseline[1] / seconds[2]
         speedup = map(np.quantile, ratios, (0.5, 0.05, 0.95))
-        if load.peers is not None and sync is not None:
-            sent, _ = load.peers.work(profile, nodes, wire).traffic
+        if traffic.peers is not None and sync is not None:
+            sent, _ = traffic.peers.work(profile, nodes, wire).traffic
         else:
             rounds = work.rounds(graph, network)
             sent = float(np.mean([each.bytes_sent for each in rounds])) / profile.nics
@@ -438,56 +443,64 @@ def options(
             name,
             float(np.median(seconds[0])),
             tuple(map(float, speedup)),
-            sent * load.mean_models / every,
+            sent * traffic.mean_models / every,
             0.0 if is_exact else analysis.consensus_factor(graph) ** (1 / graph.period),
             problem,
             is_own,
             every,
-            None if problem or load.mean_models < 1 else token_cost.cost_of_config(variant, graph),
+            None
+            if problem or traffic.mean_models < 1
+            else token_cost.cost_of_config(variant, graph),
             variants.flags(origin, variant),
             variants.caveat(origin, variant),
         )
 
     def gossip(variant: ConfigDict, graph: Topology, suffix: str = "") -> Option:
-        placed = load.placed(graph, network, variant.wire_dtype)
+        placed = traffic.placed(graph, network, variant.wire_dtype)
         problem = instability(config.algorithm, graph)
         if variant.gossip_momentum and momentum.harms(graph, variant.gossip_momentum):
             problem = f"gossip_momentum={variant.gossip_momentum} is unstable or slow on this graph"
-        wire = dict(load.formats)[variant.wire_dtype] if suffix else load.wire
+        wire = dict(traffic.formats)[variant.wire_dtype] if suffix else traffic.wire
         name = _name(placed, network) + suffix
         is_own = variant is config and not (sums or has_workers)
         return option(name, placed, overlap, variant, problem, is_own, wire)
 
-    def all_reduce(graph: Topology, variant: ConfigDict, wire: float, load: Load) -> Option:
+    def all_reduce(
+        graph: Topology, variant: ConfigDict, wire: float, traffic: MethodTraffic
+    ) -> Option:
         is_own = sums and _sum_name(variant) == _sum_name(given)
-        return option(_sum_name(variant), graph, summing, variant, None, is_own, wire, load=load)
+        return option(
+            _sum_name(variant), graph, summing, variant, None, is_own, wire, traffic=traffic
+        )
 
-    work = load.baseline(profile, nodes)
-    once = load._replace(models=(), sent_at=work.sent_at)
+    work = traffic.baseline(profile, nodes)
+    once = traffic._replace(models=(), sent_at=work.sent_at)
     baseline = spread(everyone, summing, work, None, once)
     exact = all_reduce(everyone, variants.with_allreduce(given), work.wire, once)
     found = [dataclasses.replace(exact, speedup=(1.0, 1.0, 1.0))]
-    overlap = load.overlap(profile.engine)
-    per_host = 1 if load.obstacle(config.wire_dtype) else network.devices
-    for variant, graph in _graphs(config, load, per_host):
+    overlap = traffic.overlap(profile.engine)
+    per_host = 1 if traffic.obstacle(config.wire_dtype) else network.devices
+    for variant, graph in _graphs(config, traffic, per_host):
         is_own = variant is config
-        if load.sync is None:
+        if traffic.sync is None:
             found.append(gossip(variant, graph))
-        elif is_own or not (load.peers or load.name in GLOBAL):
-            graph = topologies.complete(nodes) if load.name == "allreduce" else graph
+        elif is_own or not (traffic.peers or traffic.name in GLOBAL):
+            graph = topologies.complete(nodes) if traffic.name == "allreduce" else graph
             problem = outer_instability(config.outer, graph)
-            own = [(config.wire_dtype, load.wire, load.sync)] if is_own else []
-            if load.peers is None:
-                shortest = _shortest_intervals(step, network, graph, overlap, load)
+            own = [(config.wire_dtype, traffic.wire, traffic.sync)] if is_own else []
+            if traffic.peers is None:
+                shortest = _shortest_intervals(step, network, graph, overlap, traffic)
             else:
-                shortest = _paces(profile, load.peers, nodes, load.formats)
+                shortest = _paces(profile, traffic.peers, nodes, traffic.formats)
                 if automatic.is_open(config):
-                    own = [*_paces(profile, load.peers, nodes, [(config.wire_dtype, load.wire)])]
+                    own = [
+                        *_paces(profile, traffic.peers, nodes, [(config.wire_dtype, traffic.wire)])
+                    ]
             for choice in dict.fromkeys([*own, *shortest]):
                 dtype, wire, sync = choice
-                placed = load.placed(graph, network, dtype)
+                placed = traffic.placed(graph, network, dtype)
                 name = _name(placed, network)
-                label = f"{name}, H={sync.every}, delay={sync.delay}, {dtype or load.plain}"
+                label = f"{name}, H={sync.every}, delay={sync.delay}, {dtype or traffic.plain}"
                 outer = {"delay": sync.delay, "fragments": sync.fragments}
                 paced = with_overrides(
                     variant, local_steps=sync.every, wire_dtype=dtype, outer=outer
@@ -495,27 +508,27 @@ def options(
                 found.append(
                     option(label, placed, overlap, paced, problem, choice in own, wire, sync)
                 )
-    if load.sync is not None:  # Peers give up that share of their time for fewer local steps.
-        return rank_options(found, TIE if load.peers is None else pacing.OVERHEAD)
+    if traffic.sync is not None:  # Peers give up that share of their time for fewer local steps.
+        return rank_options(found, TIE if traffic.peers is None else pacing.OVERHEAD)
     # Each node sends every other node two slices, both after the backward pass.
     hops = once._replace(sent_at=(1.0, 1.0) * len(once.sent_at))
     direct = Everyone(nodes, is_sum=False)
-    slices = 2 * load.rounded / nodes
+    slices = 2 * traffic.rounded / nodes
     found.append(all_reduce(direct, variants.with_allreduce(given, "int4"), slices, hops))
-    if load.can_delay or given.algorithm.delayed:  # Its slices leave when the step begins.
+    if traffic.can_delay or given.algorithm.delayed:  # Its slices leave when the step begins.
         early = once._replace(sent_at=(0.0,))
         found.append(all_reduce(direct, variants.with_delay(given), slices, early))
     one_peer = variants.with_one_peer(config)
     bases = [config, one_peer] if variants.flags(config, one_peer) else [config]
-    for base in bases if load.formats else ():
+    for base in bases if traffic.formats else ():
         for variant in map(variants.with_scaling, variants.in_fewer_bits(base)):
             if variants.flags(base, variant):
-                found.append(gossip(variant, _graph(variant, load), f" in {variant.wire_dtype}"))
-    work, summed = dataclasses.replace(step, wire=load.wire), float(np.median(baseline[0]))
+                found.append(gossip(variant, _graph(variant, traffic), f" in {variant.wire_dtype}"))
+    work, summed = dataclasses.replace(step, wire=traffic.wire), float(np.median(baseline[0]))
     if has_workers:
-        found.append(_asynchronous(work, network, _graph(config, load), summed, profile, given))
+        found.append(_asynchronous(work, network, _graph(config, traffic), summed, profile, given))
     if (
-        load.name in algorithms.LOCAL
+        traffic.name in algorithms.LOCAL
         and not factories.has_references(config)
         and nodes <= MOST_DENSE
     ):
@@ -554,7 +567,7 @@ def _paces(
 
 
 def _shortest_intervals(
-    work: Work, network: Network, graph: Topology, overlap: str, load: Load
+    work: Work, network: Network, graph: Topology, overlap: str, traffic: MethodTraffic
 ) -> Iterator[tuple[str | None, float, SyncSchedule]]:
     """Finds how many local steps per gossip step are needed to make network waits negligible.
 
@@ -566,12 +579,12 @@ def _shortest_intervals(
     delay to the number of local steps, rounding up. For example, a delay of 2 with 10 local steps
     becomes a delay of 4 with 20.
     """
-    own, shortest, smallest = load.sync, math.inf, math.inf
+    own, shortest, smallest = traffic.sync, math.inf, math.inf
     assert own is not None
     intervals = sorted(every for every in {*INTERVALS, own.every} if every >= own.fragments)
-    for dtype, wire in load.formats:
+    for dtype, wire in traffic.formats:
         sized = dataclasses.replace(work, wire=wire)
-        placed = load.placed(graph, network, dtype)
+        placed = traffic.placed(graph, network, dtype)
         for every in intervals:
             sync = SyncSchedule(every, -(-own.delay * every // own.every), own.fragments)
             seconds = np.median(local_steps.step_seconds(sized, network, placed, overlap, sync))
@@ -635,23 +648,25 @@ def _errors(profile: Profile, network: Network) -> Iterator[Network]:
         yield dataclasses.replace(network, between=changed(network.between), inside=inside)
 
 
-def _graph(config: ConfigDict, load: Load) -> Topology:
+def _graph(config: ConfigDict, traffic: MethodTraffic) -> Topology:
     """Returns a config's topology, without sums if its messages cannot be summed."""
     graph = factories.make_topology(config)
-    compresses = load.name in ("sparseloco", *algorithms.having(compresses=True))
+    compresses = traffic.name in ("sparseloco", *algorithms.having(compresses=True))
     if factories.has_references(config):
         references.plan(graph)  # It refuses a directed graph.
         compresses = len(graph.means) == graph.period
     return dataclasses.replace(graph, means=frozenset()) if compresses else graph
 
 
-def _graphs(config: ConfigDict, load: Load, devices: int) -> Iterator[tuple[ConfigDict, Topology]]:
+def _graphs(
+    config: ConfigDict, traffic: MethodTraffic, devices: int
+) -> Iterator[tuple[ConfigDict, Topology]]:
     """Yields the topologies that `jaxdec plan` compares, starting with the config's own.
 
     The others are the candidates in `GRAPHS` that support this number of nodes, without duplicates.
     """
     try:
-        own = _graph(config, load)
+        own = _graph(config, traffic)
     except ValueError as error:
         raise ConfigError(
             f"--nodes={config.nodes}: {error}; alternatively, change --nodes"
@@ -665,7 +680,7 @@ def _graphs(config: ConfigDict, load: Load, devices: int) -> Iterator[tuple[Conf
         if devices > 1:
             variant = variants.on_graph(config, name="hierarchical", outer=name, local=devices)
         try:
-            graph = _graph(variant, load)
+            graph = _graph(variant, traffic)
         except ValueError:  # the topology does not support this number of nodes, or is directed
             continue
         if graph.rounds not in seen:

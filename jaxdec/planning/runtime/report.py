@@ -13,7 +13,7 @@ from jaxdec.distributed import engine_table
 from jaxdec.peers import pacing
 from jaxdec.planning import token_cost, verdict
 from jaxdec.planning.runtime import local_steps, pairs
-from jaxdec.planning.runtime.options import Load, Option
+from jaxdec.planning.runtime.options import MethodTraffic, Option
 from jaxdec.planning.runtime.profile import ENGINES, Profile
 from jaxdec.planning.tables import titled_table
 from jaxdec.runtime_model.model import step_seconds
@@ -130,9 +130,9 @@ def warnings(profile: Profile, nodes: Sequence[int]) -> list[str]:
     return list(dict.fromkeys(found))
 
 
-def hierarchy_note(config: ConfigDict, load: Load, per_host: int) -> str | None:
+def hierarchy_note(config: ConfigDict, traffic: MethodTraffic, per_host: int) -> str | None:
     """Returns a note if hosts with `per_host` nodes could send less than the config lets them."""
-    local, obstacle = config.mesh.local, load.obstacle(config.wire_dtype)
+    local, obstacle = config.mesh.local, traffic.obstacle(config.wire_dtype)
     if per_host % local:
         return (
             f"the groups of config.mesh.local={local} would span hosts; this plan is for "
@@ -141,7 +141,7 @@ def hierarchy_note(config: ConfigDict, load: Load, per_host: int) -> str | None:
     if per_host == 1 or obstacle is None:
         return None
     note = f"each of a host's {per_host} nodes sends its own model, because of {obstacle}"
-    if load.obstacle(None) is None:  # The format is the only obstacle.
+    if traffic.obstacle(None) is None:  # The format is the only obstacle.
         note += f"; on a hierarchical graph, config.mesh.local={per_host} rounds their mean instead"
     return note
 
@@ -172,18 +172,22 @@ def plan_json(profile: Profile, nodes: int, found: Sequence[Option]) -> dict[str
 
 
 def picture(
-    profile: Profile, graph: Topology, overlap: str, load: Load, asynchronous: str | None = None
+    profile: Profile,
+    graph: Topology,
+    overlap: str,
+    traffic: MethodTraffic,
+    asynchronous: str | None = None,
 ) -> Figure:
     """Plots a topology's predicted speed-up over all-reduce as a contour map.
 
     The axes are the network bandwidth and the relative standard deviation of the gradient time.
     `profile` holds the cluster's compute times and link speeds. `overlap` says when transfers
     start: during the previous update ("previous"), during the gradient computation ("step"), during
-    the backward pass ("backward"), or after that pass ("none"). `load` describes the size and
+    the backward pass ("backward"), or after that pass ("none"). `traffic` describes the size and
     timing of the algorithm's messages. `asynchronous` is the mode of AD-PSGD, to draw that method.
     """
-    work = dataclasses.replace(load.work(profile), wire=load.wire)
-    network, baseline = load.network(profile), load.baseline(profile, graph.n)
+    work = dataclasses.replace(traffic.work(profile), wire=traffic.wire)
+    network, baseline = traffic.network(profile), traffic.baseline(profile, graph.n)
     nics = network.between.bandwidth / profile.between.bandwidth  # Those that a node combines.
     here, std = profile.between.bandwidth, work.compute.std
     rates = here * np.geomspace(1 / 16, 16, 13)
@@ -201,10 +205,12 @@ def picture(
                 fast = np.array(
                     pairs.pace(drawn, linked, graph, mode=asynchronous, steps=30).seconds
                 )
-            elif load.sync is None:
-                fast = load.step_seconds(drawn, linked, graph, overlap, steps=60, draws=16)
+            elif traffic.sync is None:
+                fast = traffic.step_seconds(drawn, linked, graph, overlap, steps=60, draws=16)
             else:
-                fast = local_steps.step_seconds(drawn, linked, graph, overlap, load.sync, draws=16)
+                fast = local_steps.step_seconds(
+                    drawn, linked, graph, overlap, traffic.sync, draws=16
+                )
             ratio[row, column] = slow.mean() / fast.mean()
     figure = Figure(figsize=(6.8, 4.2), layout="constrained")
     axes = figure.add_subplot()
