@@ -306,9 +306,11 @@ class Member:
         """Returns the number of bytes that this peer has sent."""
         return self._offers.sent + self._pieces.sent
 
-    async def terms(self, proposed: dict[str, Any] | None = None) -> dict[str, Any] | None:
+    async def shared_settings(
+        self, proposed: dict[str, Any] | None = None
+    ) -> dict[str, Any] | None:
         """Returns what the run's peers must have in common. The first proposal holds."""
-        return await self._run_record.terms(proposed)
+        return await self._run_record.shared_settings(proposed)
 
     async def measure(self, own: Speed, size: int) -> Speed | None:
         """Adds the link's fields to a speed, or returns None if the hub does not keep the probe."""

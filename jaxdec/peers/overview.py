@@ -51,8 +51,8 @@ async def read(dialer: Dialer) -> tuple[list[HubRun], disk.Space]:
     async def read_run(run: documents.Documents) -> HubRun:
         run.check_protocol((await run.read(int, "protocol"))[0])
         (record, _) = await run.read(RunState, "record")
-        (terms, _) = await run.read(dict, "terms")
-        config = (terms or {}).get("config")
+        (shared_settings, _) = await run.read(dict, "terms")
+        config = (shared_settings or {}).get("config")
         batch_size = config.get("batch_size") if isinstance(config, dict) else None
         batch_size = batch_size if isinstance(batch_size, int) else None
         leases = await run.leases()

@@ -34,7 +34,7 @@ class RunRecord:
         self._publish = publish
         self.record: RunState | None = None
         self.id = proposed
-        self._terms: dict[str, Any] | None = None
+        self._shared_settings: dict[str, Any] | None = None
         self._revision = 0
         self._connection_at_read = 0  # The session in which the record was read.
         self._registered_in = 0  # The one in which the run was registered.
@@ -79,19 +79,22 @@ class RunRecord:
                 break
             await documents.write("id", RunId(self.id, known.deleted), after=revision)
         self.id = named.id
-        if not is_first and self._terms not in (None, await self.terms(self._terms)):
+        if not is_first and self._shared_settings not in (
+            None,
+            await self.shared_settings(self._shared_settings),
+        ):
             raise HostsError(
                 f"the hub has lost the run {documents.run!r}, and other peers have started a "
                 "new one of that name; run the same command again to join it"
             )
 
-    async def terms(self, proposed: dict[str, Any] | None) -> dict[str, Any] | None:
+    async def shared_settings(self, proposed: dict[str, Any] | None) -> dict[str, Any] | None:
         """Returns what the run's peers must have in common. The first proposal holds."""
         if proposed is None:
             found = (await self._documents.read(dict, "terms"))[0]
         else:
             found = await self._documents.agree(dict, "terms", proposed)
-        self._terms = self._terms or found
+        self._shared_settings = self._shared_settings or found
         return found
 
     @property

@@ -49,9 +49,9 @@ def _gather(peer: Peer, own: Speed, least: int, is_ready: Callable[[Speed], bool
     """Waits until `least` peers are ready, and then for the others, but not for long."""
     peer.call(Member.report, speed=own)
     deadline = math.inf
-    while peer.result(peer.call(Member.terms)) is None:
+    while peer.result(peer.call(Member.shared_settings)) is None:
         others = peer.result(peer.call(Member.others))
-        # A peer without the time of a step has found terms, which this one is about to read.
+        # A peer without the time of a step has found the settings, which this one reads next.
         timed = [x.speed for x in others if x.speed and x.speed.step_seconds > 0]
         ready = [own, *filter(is_ready, timed)]
         if len(ready) >= least:

@@ -6,7 +6,7 @@ import pathlib
 import pytest
 
 import jaxdec
-from jaxdec.engines.peers import terms
+from jaxdec.engines.peers import compatibility
 from jaxdec.identity.record import Identity
 from jaxdec.run.build import build
 
@@ -18,5 +18,5 @@ def test_a_peer_joins_and_says_that_its_code_is_not_compared():
     config.update(nodes=2, batch_size=4, data={"name": "imagenet2012"})
     config.model.update(name="cnn", channels=(2, 2, 2, 2, 2), dense=2)
     first, notes = Identity.from_json(stored.get("identity", {})), []
-    assert not terms._code_changes(build(config, abstract=True), first, notes.append)
+    assert not compatibility._code_changes(build(config, abstract=True), first, notes.append)
     assert "cannot compare the code" in notes[0]

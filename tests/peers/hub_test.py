@@ -120,7 +120,7 @@ def test_a_small_max_payload_is_used_or_named(hub, monkeypatch):
         Peer(hub.options(run="large")) as peer,
         pytest.raises(HostsError, match="max_payload=8192"),
     ):
-        peer.result(peer.call(Member.terms, {"model": "x" * 2**14}))
+        peer.result(peer.call(Member.shared_settings, {"model": "x" * 2**14}))
 
 
 def test_a_server_that_forbids_a_subject_ends_the_peer_with_the_cause(hub, monkeypatch):

@@ -17,7 +17,7 @@ from flax import nnx
 import jaxdec
 from configs import finetune
 from jaxdec.distributed import gpus
-from jaxdec.engines.peers import terms
+from jaxdec.engines.peers import compatibility
 from jaxdec.errors import ConfigError
 from jaxdec.models import blocks, from_pretrained, publish
 from jaxdec.run import device_memory
@@ -272,12 +272,12 @@ def test_peers_may_differ_in_their_dtypes_and_lengths_but_not_in_their_loss(fiel
             configured(fields | {"model.dtype": "float32", "data.context": 32} | own), abstract=True
         )
 
-    first, notes = terms._first_identity(peer()), []
-    assert not terms._code_changes(peer(**{"data.context": 16}), first, notes.append)
+    first, notes = compatibility._first_identity(peer()), []
+    assert not compatibility._code_changes(peer(**{"data.context": 16}), first, notes.append)
     assert not notes
-    assert not terms._code_changes(peer(**{"model.dtype": "bfloat16"}), first, notes.append)
+    assert not compatibility._code_changes(peer(**{"model.dtype": "bfloat16"}), first, notes.append)
     assert "cannot compare the loss or model" in notes[0]
-    assert terms._code_changes(peer(label_smoothing=0.1), first, notes.append)
+    assert compatibility._code_changes(peer(label_smoothing=0.1), first, notes.append)
 
 
 def test_the_dtype_auto_is_that_of_the_devices_to_compile_for(fields, monkeypatch):

@@ -7,7 +7,7 @@ from typing import Any
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
-from jaxdec.engines.peers import membership, states, terms
+from jaxdec.engines.peers import compatibility, membership, states
 from jaxdec.engines.peers.batches import examples_of
 from jaxdec.engines.peers.replica import LARGE_BYTES
 from jaxdec.errors import ConfigError
@@ -43,12 +43,12 @@ class PeerStore(Store):
     def open(self, before_creating: Callable[[], None] = lambda: None) -> Iterator[bool]:
         with super().open(before_creating) as is_finished:
             if self.folder is None:
-                self._check_terms()
+                self._check_compatibility()
             yield is_finished
 
     def _finished_summary(self, folder: storage.Path) -> dict[str, Any] | None:
         summary = super()._finished_summary(folder)
-        self._check_terms()
+        self._check_compatibility()
         return summary
 
     def _prepare(self, folder: storage.Path) -> None:
@@ -56,7 +56,7 @@ class PeerStore(Store):
         if self._peer is not None:
             membership.record(folder, self._peer, self.protocol)
 
-    def _check_terms(self) -> None:
+    def _check_compatibility(self) -> None:
         console = console_for(self.run.processes)
         if self._peer is not None:
             # These errors must come before this peer defines the run.
@@ -65,8 +65,8 @@ class PeerStore(Store):
                 _check_dtype(self.run)
             note = functools.partial(console.print, soft_wrap=True)
             own = membership.protocol(self.folder)
-            self.run = terms.check(self.run, self._peer, note, own)
-            self.protocol = terms.protocol(self._peer, own)
+            self.run = compatibility.check(self.run, self._peer, note, own)
+            self.protocol = compatibility.protocol(self._peer, own)
             if is_new and not membership.has_taken_part(self.folder, self._peer):
                 _check_unfinished(self.run, self._peer)
 

@@ -11,7 +11,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec.distributed import launchers
-from jaxdec.engines.peers import kinds, membership, terms, tuning
+from jaxdec.engines.peers import compatibility, kinds, membership, tuning
 from jaxdec.engines.peers.batches import batches_of, examples_of
 from jaxdec.engines.peers.evaluation import PeerEvaluation
 from jaxdec.engines.peers.outputs import Outputs
@@ -111,7 +111,9 @@ def _take_part(
         return context.throughput.summary(0.0) | {"bytes_sent_per_node_per_step": 0.0}
     plan = kinds.plan(run.settings, tuning.of_run(peer))
     is_restored = store.source is not None
-    plan = dataclasses.replace(plan, has_changed_inner=terms.has_changed_inner(run.program, peer))
+    plan = dataclasses.replace(
+        plan, has_changed_inner=compatibility.has_changed_inner(run.program, peer)
+    )
     rounds = PeerLoop(peer, plan, replica, outputs, start, is_restored, examples_of(run.data))
     try:
         step, model = rounds.run()

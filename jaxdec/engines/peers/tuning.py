@@ -26,7 +26,7 @@ from jaxdec.run.run import Run
 from jaxdec.run.run_data import RunData
 
 TIMED_STEPS = 3
-TERM = "tuning"  # The key of a `Tuning` in the terms of a run.
+KEY = "tuning"  # The key of a `Tuning` in a run's shared settings.
 
 
 def with_config(run: Run, config: ConfigDict) -> Run:
@@ -81,8 +81,8 @@ def measured(
 
 def of_run(peer: Peer) -> Tuning | None:
     """Returns how a run's exchanges follow its peers, or None if they are fixed."""
-    terms = peer.result(peer.call(Member.terms)) or {}
-    return records.convert(Tuning | None, terms.get(TERM))
+    shared_settings = peer.result(peer.call(Member.shared_settings)) or {}
+    return records.convert(Tuning | None, shared_settings.get(KEY))
 
 
 def announce(peer: Peer) -> None:

@@ -349,7 +349,7 @@ class Machine:
             self.pace = pacing.choose(work, pacing.typical(speeds), fragments=plan.fragments)
         elif plan.tuning:
             survey.announce(self.peer, plan.tuning)
-        self.peer.result(self.peer.call(Member.terms, proposed))
+        self.peer.result(self.peer.call(Member.shared_settings, proposed))
 
     def _take_part(self):
         if self.world.measures:

@@ -37,14 +37,16 @@ _MAX_ENTRIES = 2**26  # Of a column of the first peer's batch, unless this peer'
 
 def protocol(peer: Peer, began_with: int) -> int:
     """Returns the version of the protocol with which a run began. See `check` for `began_with`."""
-    if (found := peer.result(peer.call(Member.terms))) is None:  # The hub has just lost its store.
+    if (
+        found := peer.result(peer.call(Member.shared_settings))
+    ) is None:  # The hub has just lost its store.
         return began_with
     return records.convert(int, found.get("protocol", UNRECORDED_PROTOCOL))
 
 
 def has_changed_inner(program: Program, peer: Peer) -> bool:
     """Returns whether the run began with other arrays in the state of its inner optimizer."""
-    theirs = peer.result(peer.call(Member.terms))
+    theirs = peer.result(peer.call(Member.shared_settings))
     return theirs is not None and migration.has_other_optimizer_state(
         program, theirs.get("config", {})
     )
@@ -63,14 +65,14 @@ def check(run: Run, peer: Peer, note: Callable[[str], None], began_with: int = P
     """
     given = run.settings.open_config
     follows = None
-    if given is not None and peer.result(peer.call(Member.terms)) is None:
+    if given is not None and peer.result(peer.call(Member.shared_settings)) is None:
         run, follows = tuning.measured(run, given, peer, note)
     ours = _describe(run.program)
-    if (theirs := peer.result(peer.call(Member.terms))) is None:
+    if (theirs := peer.result(peer.call(Member.shared_settings))) is None:
         identity = vars(_first_identity(run))
-        proposed = ours | {"identity": identity, tuning.TERM: follows and vars(follows)}
+        proposed = ours | {"identity": identity, tuning.KEY: follows and vars(follows)}
         proposed["protocol"] = began_with
-        theirs = peer.result(peer.call(Member.terms, proposed)) or proposed
+        theirs = peer.result(peer.call(Member.shared_settings, proposed)) or proposed
     try:
         if given is not None:
             config = automatic.as_saved(given, serialization.read(theirs["config"]))
