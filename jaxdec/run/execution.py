@@ -14,11 +14,11 @@ from jaxdec.xla.simulation.per_node import SimulatedFunction
 from jaxdec.xla.tracing.jaxprs import has_convolution, work_of
 
 MIN_LOOP_STEPS = 8  # If fewer batches fit into a call, the cost of a call no longer matters.
-# The most weights of all nodes that a tape, or the runs of a study on a CPU, hold several times.
+# The most weights of all nodes that an event buffer, or a study's runs on a CPU, hold several times.
 MAX_COPIED_BYTES = 2**28
-# On a CPU, a convolution takes up to ten times as long in a loop. A tape still pays if a gradient
+# On a CPU, a convolution takes up to ten times as long in a loop. Buffering still pays if a gradient
 # has fewer FLOPs than this, and the run has enough gradients to repay compiling it.
-MAX_TAPE_FLOPS, MIN_TAPE_GRADIENTS = 4e6, 900
+MAX_BUFFERED_FLOPS, MIN_BUFFERED_GRADIENTS = 4e6, 900
 
 
 @dataclasses.dataclass(frozen=True)
@@ -27,7 +27,8 @@ class Execution:
 
     Attributes:
       nodes: How the code of one node is mapped over all nodes.
-      steps: Whether a call takes one step, a loop of steps, or a tape of asynchronous events.
+      steps: Whether a call takes one step, a loop of steps, or a buffer of asynchronous
+        events, which workdirs store as "tape".
       rounds: How a step selects its mixing matrix.
     """
 
@@ -36,9 +37,9 @@ class Execution:
     rounds: Literal["static", "switch_gossip", "switch_step", "data"]
 
 
-def choose_for_workers(has_tape: bool) -> Execution:
+def choose_for_workers(is_buffered: bool) -> Execution:
     """Returns the record for asynchronous workers on the virtual clock."""
-    return Execution("node_by_node", "tape" if has_tape else "single", "data")
+    return Execution("node_by_node", "tape" if is_buffered else "single", "data")
 
 
 def choose(
@@ -65,13 +66,13 @@ def choose(
     may_loop &= is_in_memory and "step_loop" not in settings.disable_passes
     if not isinstance(step, PhasedJit):
         fits = weight_bytes(program.model, settings.nodes) <= MAX_COPIED_BYTES
-        tapes = may_loop and fits and settings.mesh.data == 1
-        if tapes and is_cpu:
+        buffers = may_loop and fits and settings.mesh.data == 1
+        if buffers and is_cpu:
             equations = step.trace(state, program.batches[0], *others).jaxpr.eqns
-            is_long = settings.steps * settings.nodes >= MIN_TAPE_GRADIENTS
-            is_light = sum(map(work_of, equations)) < MAX_TAPE_FLOPS
-            tapes = (is_long and is_light) or not has_convolution(equations)
-        return choose_for_workers(tapes)
+            is_long = settings.steps * settings.nodes >= MIN_BUFFERED_GRADIENTS
+            is_light = sum(map(work_of, equations)) < MAX_BUFFERED_FLOPS
+            buffers = (is_long and is_light) or not has_convolution(equations)
+        return choose_for_workers(buffers)
     rounds: Any = "data" if program.dynamic_rounds else "static"
     if not isinstance(step, SimulatedFunction):
         return Execution("shard_map", "single", rounds)

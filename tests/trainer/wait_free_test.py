@@ -106,7 +106,7 @@ def three_calls(gossip):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("matrix", "link", "schedule", "on_tape"),
+    ("matrix", "link", "schedule", "is_buffered"),
     [
         (CHAIN, FAST, "global", True),
         (CHAIN, CONGESTED, "local", False),
@@ -114,7 +114,7 @@ def three_calls(gossip):
     ],
     ids=["chain", "congested", "one-way"],
 )
-def test_each_call_has_its_own_mailbox(matrix, link, schedule, on_tape, monkeypatch):
+def test_each_call_has_its_own_mailbox(matrix, link, schedule, is_buffered, monkeypatch):
     def update(i, count, step, x, duals, talk):
         change = pull(matrix, i, x, talk("model", lambda j: x)) if count % 3 == 2 else 0
         for j, first in talk("first", lambda j: x[:1]).items():
@@ -126,8 +126,8 @@ def test_each_call_has_its_own_mailbox(matrix, link, schedule, on_tape, monkeypa
         return x + change - rate * (x - TARGETS[i]), duals
 
     asynchronous = {"slow_factor": SLOW, "schedule": schedule}
-    monkeypatch.delattr(wait_free_workers, "OneByOne" if on_tape else "OnTape")
-    passes = {} if on_tape else {"disable_passes": ("step_loop",)}
+    monkeypatch.delattr(wait_free_workers, "OneByOne" if is_buffered else "Buffered")
+    passes = {} if is_buffered else {"disable_passes": ("step_loop",)}
     result = fit(three_calls, link, topology=matrix, asynchronous=asynchronous, **passes)
     assert_matches(result, matrix, update, {}, link)
     if link is FAST:

@@ -16,7 +16,7 @@ from jaxdec.config.settings import AlgorithmSettings
 from jaxdec.engines.asynchronous import build, shardings, shared_data
 from jaxdec.engines.asynchronous.replica import Replica
 from jaxdec.engines.node import NodeModel, make_gradient_fn, stack_models
-from jaxdec.engines.simulator import tape, wait_free_workers
+from jaxdec.engines.simulator import event_buffer, wait_free_workers
 from jaxdec.engines.simulator.ad_psgd import (
     AdPsgd,
     Applied,
@@ -28,9 +28,9 @@ from jaxdec.engines.simulator.ad_psgd import (
 )
 from jaxdec.engines.simulator.baselines import ParameterServer, allreduce_ends, dpsgd_ends
 from jaxdec.engines.simulator.clock import GradientTimes, NicQueues, read_gradient_times
+from jaxdec.engines.simulator.event_buffer import EventBuffer
 from jaxdec.engines.simulator.mailboxes import refuse
 from jaxdec.engines.simulator.statistics import gap, mean_mixing_matrix, odds
-from jaxdec.engines.simulator.tape import Tape
 from jaxdec.engines.simulator.wait_free import WaitFree
 from jaxdec.run.build import build as build_run
 from jaxdec.run.logged_loss import Follow, is_followed
@@ -52,27 +52,27 @@ class ReadySimulation:
       replicas: the models of AD-PSGD's workers, or of the parameter server.
       asks: the neighbours that each AD-PSGD worker can ask to average models. Only workers that
         initiate averages have such neighbours. For other training methods, `asks` is empty.
-      tape: holds the models, if the events are computed many at a time.
+      buffer: holds the models, if the events are computed many at a time.
     """
 
     cluster: Cluster
     events: Iterable[Applied]
     replicas: Sequence[Replica] = ()
     asks: dict[int, tuple[int, ...]] = dataclasses.field(default_factory=dict)
-    tape: Tape | None = None
+    buffer: EventBuffer | None = None
 
     def state(self) -> TrainState:
         """Returns the current state of all workers, or of the parameter server."""
-        if self.tape is not None:
-            return self.tape.state()
+        if self.buffer is not None:
+            return self.buffer.state()
         if isinstance(self.events, WaitFree):
             return self.events.workers.state()
         return stack_models([replica.model for replica in self.replicas], 0)
 
     def follow(self, follow: Follow, loss: float) -> None:
         """Gives all workers' schedules a logged loss. See `run.logged_loss`."""
-        if self.tape is not None:
-            self.tape.follow(follow, loss)
+        if self.buffer is not None:
+            self.buffer.follow(follow, loss)
         elif isinstance(self.events, WaitFree):
             self.events.workers.follow(follow, loss)
         else:
@@ -123,14 +123,14 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
     count = 1 if name == "parameter_server" else n
     replicas: list[Replica] = [TimingOnlyReplica() for _ in range(count)]
     gradient: Gradient = no_gradient
-    taped = None
+    buffer = None
     if run is not None:
         start = start or run.program.initial_state()
-        taped = tape.make(run, start, count)
-        if taped is None:
+        buffer = event_buffer.make(run, start, count)
+        if buffer is None:
             replicas, gradient = _replicas(run, start, count), _gradient(run, first)
         else:
-            replicas, gradient = list(taped.replicas), taped.gradient
+            replicas, gradient = list(buffer.replicas), buffer.gradient
 
     events: Asynchronous
     asks: dict[int, tuple[int, ...]] = {}
@@ -141,14 +141,16 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
         asks, mode = graph.pairs(factories.make_topology(config)).asks, config.asynchronous.mode
         events = AdPsgd(cluster, replicas, gradient, total, asks, mode, config.seed)
     events.start_at(first)
-    return ReadySimulation(cluster, events, replicas, asks, taped)
+    return ReadySimulation(cluster, events, replicas, asks, buffer)
 
 
 def _wait_free(cluster: Cluster, run: Run, start: TrainState, first: int) -> ReadySimulation:
     workers = wait_free_workers.make(run, start, functools.partial(_gradient, run, first))
     events = WaitFree(cluster, workers, run.program)
     events.start_at(first)
-    return ReadySimulation(cluster, events, tape=workers if isinstance(workers, Tape) else None)
+    return ReadySimulation(
+        cluster, events, buffer=workers if isinstance(workers, EventBuffer) else None
+    )
 
 
 def _cluster(config: ConfigDict, program: Program | None) -> Cluster:

@@ -16,7 +16,7 @@ from jaxdec.config.settings import Settings
 from jaxdec.engines import spmd
 from jaxdec.engines.asynchronous import build, shared_data
 from jaxdec.engines.asynchronous.reporter import means
-from jaxdec.engines.simulator import methods, tape
+from jaxdec.engines.simulator import event_buffer, methods
 from jaxdec.engines.simulator.ad_psgd import AdPsgd, Applied
 from jaxdec.engines.simulator.check import apply_preset
 from jaxdec.engines.simulator.statistics import GradientStatistics
@@ -82,7 +82,7 @@ def _checked_steps(
 ) -> Iterator[tuple[int, list[Applied]]]:
     """Runs a simulation from step `first`. Yields each step, and the gradients since the last log.
 
-    The gradients on a tape are computed and checked when the run next logs, evaluates or saves.
+    Buffered gradients are computed and checked when the run next logs, evaluates or saves.
 
     Raises:
       TrainingDivergedError: See `DivergenceTracker`.
@@ -91,9 +91,9 @@ def _checked_steps(
     unchecked: list[Applied] = []
     for step, gradients in enumerate(throughput.steps(method.events), first + 1):
         unchecked += gradients
-        if method.tape is None or any(due(settings, step)):
-            if method.tape is not None:
-                method.tape.play()
+        if method.buffer is None or any(due(settings, step)):
+            if method.buffer is not None:
+                method.buffer.flush()
             for each in unchecked:
                 when = f"virtual second {each.seconds:.6g}"
                 failures.check(each.metrics, f"worker {each.worker}", when)
@@ -174,7 +174,7 @@ def _train_asynchronous(
     if resumed > first:
         context.log.note(f"repeating the simulation up to step {resumed}")
     method, reporter = methods.make(config, run, origin), Reporter(context)
-    DeviceData().move_tests(run, reporter.evaluation, tape.reserved_bytes)
+    DeviceData().move_tests(run, reporter.evaluation, event_buffer.reserved_bytes)
     begun = _seconds_until(context, first)
     context.log.amend = lambda step, x: {**x, "virtual_seconds": begun + throughput.seconds}
     size = build.model_bytes(run.program)  # `clock.model_bytes` only sets times.
@@ -205,7 +205,7 @@ def _train_asynchronous(
         shared_data.warn_if_unequal(throughput.shares)
     if context.folder is not None:
         method.save_mixing(context.folder)
-    how = dataclasses.asdict(execution.choose_for_workers(method.tape is not None))
+    how = dataclasses.asdict(execution.choose_for_workers(method.buffer is not None))
     return method.summary() | {"bytes_sent_per_node_per_step": sent, "execution": how}
 
 

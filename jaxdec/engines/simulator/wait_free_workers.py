@@ -1,4 +1,4 @@
-"""Computes the updates of wait-free workers, either one at a time or on a tape."""
+"""Computes the updates of wait-free workers, either one at a time or from a buffer."""
 
 import dataclasses
 import functools
@@ -17,10 +17,10 @@ from jaxdec._typing import PyTree
 from jaxdec.algorithms.keywords import STEP
 from jaxdec.engines.asynchronous import build
 from jaxdec.engines.node import NodeModel, make_pure_gradient, stack_models, update_keywords
-from jaxdec.engines.simulator import tape
+from jaxdec.engines.simulator import event_buffer
 from jaxdec.engines.simulator.ad_psgd import Gradient
+from jaxdec.engines.simulator.event_buffer import put, take
 from jaxdec.engines.simulator.mailboxes import EMPTY, Mailbox, MailboxCall, MailboxGossip, refuse
-from jaxdec.engines.simulator.tape import put, take
 from jaxdec.run import execution, plateau, schedules
 from jaxdec.run.logged_loss import Follow, is_followed
 from jaxdec.run.node_step import shared_key
@@ -36,7 +36,7 @@ _Due = Callable[[int, int, int], Sequence[bool]]
 
 
 def make(run: Run, start: TrainState, gradient: Callable[[], Gradient]) -> "Workers":
-    """Returns workers that begin with `start`. Only those without a tape create a `gradient`."""
+    """Returns workers that begin with `start`. Only those without a buffer create a `gradient`."""
     program, n = run.program, run.settings.nodes
     build.warn_of_unknown_schedules(program)
     models = NodeModel(start.params, start.opt_state, start.statistics)
@@ -51,7 +51,7 @@ def make(run: Run, start: TrainState, gradient: Callable[[], Gradient]) -> "Work
         traced = applied.trace((one, mailboxes), program.batches[0], *others)
         if due := _due(traced, n):
             play = functools.partial(_play, applied, calls, traced.out_info[-1])
-            return OnTape(run, models, calls, tape.jit(play, program, traced), due)
+            return Buffered(run, models, calls, event_buffer.jit(play, program, traced), due)
     return OneByOne(program, models, calls, gradient())
 
 
@@ -108,7 +108,7 @@ class OneByOne:
         return stack_models(self._models, 0)
 
 
-class OnTape(tape.Tape):
+class Buffered(event_buffer.EventBuffer):
     """Workers that note their updates. Each call's messages are rows of arrays on the device."""
 
     def __init__(
@@ -132,14 +132,14 @@ class OnTape(tape.Tape):
     ) -> tuple[PyTree, Sequence[bool]]:
         """Like `OneByOne.update`, but the metrics are empty until `play`."""
         if self._size in writes:
-            self.play()  # Which program computes an update must not depend on when the run logs.
+            self.flush()  # Which program computes an update must not depend on when the run logs.
             self._messages = jax.tree.map(lambda x: jnp.concatenate([x, x]), self._messages)
             self._size *= 2
         metrics: dict[str, float] = {}
-        self.note_update(metrics, worker, count, step, *writes, *(x for y in reads for x in y))
+        self.add_update(metrics, worker, count, step, *writes, *(x for y in reads for x in y))
         return metrics, self._due(worker, count, step)
 
-    def play(self) -> None:
+    def flush(self) -> None:
         if self._updates:
             held = self._models, self._messages
             (self._models, self._messages), found = self._play(held, *self._inputs())
@@ -149,12 +149,12 @@ class OnTape(tape.Tape):
         self._models = self._models._replace(opt_state=follow(self._models.opt_state, loss))
 
     def state(self) -> TrainState:
-        self.play()
+        self.flush()
         params, opt_state, statistics = _copied(self._models)
         return TrainState(jnp.int32(0), params, statistics, opt_state)
 
 
-Workers = OneByOne | OnTape
+Workers = OneByOne | Buffered
 _copied = determinism.jit(functools.partial(jax.tree.map, jnp.copy))
 
 
@@ -165,7 +165,7 @@ def _zeros(arrays: list[Any], rows: int) -> list[np.ndarray]:
 def _play(
     applied: Callable[..., Any], calls: list[MailboxCall], metrics: PyTree, held: Any, *inputs: Any
 ) -> Any:
-    """Computes the updates of a tape. `held` is the models and messages of all workers."""
+    """Computes the updates of a buffer. `held` is the models and messages of all workers."""
     frozen, batches, updates, count = inputs
     ends = np.cumsum([3, len(calls), *(call.slots for call in calls)])[:-1]
 

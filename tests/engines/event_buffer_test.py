@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import jaxdec
-from jaxdec.engines.simulator import tape
+from jaxdec.engines.simulator import event_buffer
 from jaxdec.run import execution
 from jaxdec.run.run_data import RunData
 
@@ -47,8 +47,10 @@ def fit(**fields):
 @pytest.mark.weekly("strict", "bfloat16", "int8", "wait-free")
 @pytest.mark.parametrize("case", CASES)
 def test_a_tape_computes_what_replicas_do(case, monkeypatch):
-    calls, note = [], tape.Tape.note_update
-    monkeypatch.setattr(tape.Tape, "note_update", lambda *args: calls.append(None) or note(*args))
+    calls, note = [], event_buffer.EventBuffer.add_update
+    monkeypatch.setattr(
+        event_buffer.EventBuffer, "add_update", lambda *args: calls.append(None) or note(*args)
+    )
     with monkeypatch.context() as patch:  # The batches then come from the real workers' readers.
         patch.setattr(RunData, "reads_table", False)
         patch.setattr(RunData, "resident", None)
@@ -76,9 +78,9 @@ def test_only_a_long_run_of_a_small_convolution_is_taped_on_a_cpu(monkeypatch):
         return jax.numpy.convolve(x[0], w).var()
 
     short = train()
-    monkeypatch.setattr(execution, "MIN_TAPE_GRADIENTS", 6)
+    monkeypatch.setattr(execution, "MIN_BUFFERED_GRADIENTS", 6)
     long = train()
-    monkeypatch.setattr(execution, "MAX_TAPE_FLOPS", 1)
+    monkeypatch.setattr(execution, "MAX_BUFFERED_FLOPS", 1)
     steps = [x.summary["execution"]["steps"] for x in (short, long, train())]
     assert steps == ["single", "tape", "single"]
     np.testing.assert_allclose(long.model, short.model, 1e-6)

@@ -1,7 +1,7 @@
 """Computes many events of an asynchronous simulation in one call, which takes less time than many.
 
-The order of the events does not depend on the models. The simulation therefore only notes them on a
-tape, on which a model or message is the index of a row in arrays that hold those of all workers.
+The order of the events does not depend on the models. The simulation therefore only adds them to a
+buffer, in which a model or message is the index of a row in arrays that hold those of all workers.
 """
 
 import abc
@@ -45,13 +45,13 @@ def jit(
     )
 
 
-def make(run: Run, start: TrainState, count: int) -> "ReplicaTape | None":
-    """Returns a tape for `count` replicas, unless the run executes single updates."""
+def make(run: Run, start: TrainState, count: int) -> "ReplicaBuffer | None":
+    """Returns a buffer for `count` replicas, unless the run executes single updates."""
     play, update, arguments = _player(run.program, start)
     if execution.choose(run.program, run.data, update, *arguments).steps != "tape":
         return None
     traced = update.trace(arguments[0], run.program.batches[0], *arguments[1:])
-    return ReplicaTape(
+    return ReplicaBuffer(
         run, start, count, jit(functools.partial(play, traced.out_info[1]), run.program, traced)
     )
 
@@ -70,7 +70,7 @@ def _reader(run: Run) -> Callable[[np.ndarray, np.ndarray], PyTree]:
     return lambda workers, numbers: take(source.draws(*place(workers, numbers), split.draw))
 
 
-class Tape(abc.ABC):
+class EventBuffer(abc.ABC):
     """The updates that have yet to be computed.
 
     Each is `width` integers, of which the first two are a worker and the number of its gradient.
@@ -85,8 +85,8 @@ class Tape(abc.ABC):
         self._metrics: list[dict[str, float]] = []
 
     @abc.abstractmethod
-    def play(self) -> None:
-        """Computes the noted events, and fills in the metrics of their gradients."""
+    def flush(self) -> None:
+        """Computes the buffered events, and fills in the metrics of their gradients."""
 
     @abc.abstractmethod
     def state(self) -> TrainState:
@@ -94,14 +94,14 @@ class Tape(abc.ABC):
 
     @abc.abstractmethod
     def follow(self, follow: Follow, loss: float) -> None:
-        """Gives all workers' schedules a logged loss. The tape must have been played."""
+        """Gives all workers' schedules a logged loss. The buffer must have been flushed."""
 
-    def note_update(self, metrics: dict[str, float], *event: int) -> None:
-        """Notes a gradient and its update."""
+    def add_update(self, metrics: dict[str, float], *event: int) -> None:
+        """Adds a gradient and its update."""
         self._updates.append(event)
         self._metrics.append(metrics)
         if len(self._updates) == self._capacity:
-            self.play()
+            self.flush()
 
     def _inputs(self) -> tuple[PyTree, PyTree, np.ndarray, int]:
         """Returns the frozen weights, the batches, the padded updates, and their number."""
@@ -111,14 +111,14 @@ class Tape(abc.ABC):
         return self._frozen, batches, updates, count
 
     def _fill_in(self, found: PyTree) -> None:
-        """Gives the noted updates their metrics, and removes them from the tape."""
+        """Gives the buffered updates their metrics, and removes them from the buffer."""
         for name, values in jax.device_get(found).items():
             for metrics, value in zip(self._metrics, values.tolist(), strict=False):
                 metrics[name] = value
         self._updates, self._metrics = [], []
 
 
-class ReplicaTape(Tape):
+class ReplicaBuffer(EventBuffer):
     """The models of AD-PSGD or a parameter server, and the events that have yet to change them.
 
     Args:
@@ -128,34 +128,34 @@ class ReplicaTape(Tape):
       play: The function from `_player`.
 
     Attributes:
-      replicas: The stand-ins for the workers' models, which the simulation reads and changes.
+      replicas: The placeholders for the workers' models, which the simulation reads and changes.
     """
 
     def __init__(self, run: Run, start: TrainState, count: int, play: Callable[..., Any]):
         super().__init__(run, 9)
         # A replica has its current model, the one that it has sent, and one for each reader.
         each, first = 2 + run.settings.nodes // count, int(start.step)
-        self.replicas = [_TapeReplica(self, i, each, first) for i in range(count)]
+        self.replicas = [_BufferedReplica(self, i, each, first) for i in range(count)]
         self._state = _with_rows(start, np.arange(count).repeat(each), np.arange(count))
         self._play = play
         self._averages: list[tuple[int, ...]] = []
 
     def gradient(self, worker: int, model: NodeModel, number: int) -> tuple[PyTree, PyTree, PyTree]:
-        """Stands in for a gradient. Its metrics are empty until `play`."""
+        """Stands in for a gradient. Its metrics are empty until `flush`."""
         metrics: dict[str, float] = {}
         return metrics, (metrics, worker, number), ()
 
-    def note_update(self, metrics: dict[str, float], *event: int) -> None:
-        """Notes a gradient and its update. `_player` describes the event."""
-        super().note_update(metrics, *event, len(self._averages))
+    def add_update(self, metrics: dict[str, float], *event: int) -> None:
+        """Adds a gradient and its update. `_player` describes the event."""
+        super().add_update(metrics, *event, len(self._averages))
 
-    def note_average(self, *event: int) -> None:
-        """Notes one worker's half of an exchange. `_player` describes the event."""
+    def add_average(self, *event: int) -> None:
+        """Adds one worker's half of an exchange. `_player` describes the event."""
         self._averages.append(event)
         if len(self._averages) == 2 * self._capacity:
-            self.play()
+            self.flush()
 
-    def play(self) -> None:
+    def flush(self) -> None:
         if not (self._updates or self._averages):
             return
         frozen, batches, updates, count = self._inputs()
@@ -170,17 +170,17 @@ class ReplicaTape(Tape):
         )
 
     def state(self) -> TrainState:
-        self.play()
+        self.flush()
         rows = np.array([each.current for each in self.replicas])
         return _with_rows(self._state, rows, np.arange(len(rows)))
 
 
-class _TapeReplica(TimingOnlyReplica):
-    """A replica whose models are `rows` rows of a tape. They are read and sent without a copy."""
+class _BufferedReplica(TimingOnlyReplica):
+    """A replica whose models are `rows` rows of a buffer. They are read and sent without a copy."""
 
-    def __init__(self, tape: ReplicaTape, index: int, rows: int, gradients: int):
+    def __init__(self, buffer: ReplicaBuffer, index: int, rows: int, gradients: int):
         super().__init__()
-        self._tape, self._index, self._gradients = tape, index, gradients
+        self._buffer, self._index, self._gradients = buffer, index, gradients
         self._own = frozenset(range(rows * index, rows * (index + 1)))
         self._reads: dict[int, int] = {}  # The row of each gradient that is being computed.
         self.current = self._sent = rows * index
@@ -191,7 +191,7 @@ class _TapeReplica(TimingOnlyReplica):
 
     def apply(self, grads: PyTree, statistics: PyTree, number: int, step: int = 0) -> None:
         rows = self._reads.pop(number), *self._moved()
-        self._tape.note_update(*grads, step, self._gradients, self._index, *rows)
+        self._buffer.add_update(*grads, step, self._gradients, self._index, *rows)
         self._gradients += 1
 
     def snapshot(self, exchange: int) -> Snapshot:
@@ -199,7 +199,7 @@ class _TapeReplica(TimingOnlyReplica):
         return Snapshot(self._sent, 0)
 
     def average(self, exchange: int, own: Snapshot, other: PyTree) -> None:
-        self._tape.note_average(exchange, own.params, other, *self._moved())
+        self._buffer.add_average(exchange, own.params, other, *self._moved())
 
     def _moved(self) -> tuple[int, int]:
         """Moves the current model to a row that is not in use. Returns its old and its new row."""
@@ -210,7 +210,7 @@ class _TapeReplica(TimingOnlyReplica):
 def _player(
     program: Program, start: TrainState
 ) -> tuple[Callable[..., Any], jax.stages.Wrapped, tuple[Any, ...]]:
-    """Returns a function that computes the events of a tape as a `Replica` would.
+    """Returns a function that computes the events of a buffer as a `Replica` would.
 
     It takes the shapes of an update's metrics first. The other results are one update, and the
     shapes of its arguments except the batch.
