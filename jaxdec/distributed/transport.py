@@ -462,9 +462,9 @@ class Transport:
                 for peer in self.peers
                 if not self.is_local(peer) and (is_stale or self._is_long(now - self._heard[peer]))
             }
-            if doubtful := cut_off & dead_now if self.is_asynchronous else cut_off:
+            if suspected := cut_off & dead_now if self.is_asynchronous else cut_off:
                 self.silent |= cut_off
-                self._go_on_without(doubtful)
+                self._go_on_without(suspected)
         self.drop(ranks, "its process has died")
 
     def _start(

@@ -12,7 +12,7 @@ Record = dict[str, Any]
 _OF_OPTIMIZER = ("train/gradient_norm", "train/learning_rate")
 
 
-class Doubts(NamedTuple):
+class StaleCurves(NamedTuple):
     """The names of the curves that may have another meaning now.
 
     Attributes:
@@ -29,12 +29,12 @@ class Doubts(NamedTuple):
         return sorted(names if EVERY in entry.reads else names.intersection(entry.reads))
 
 
-def doubts(
+def find_stale(
     records: Sequence[Record],
     changed: Collection[str],
     same: Collection[Entry],
     others: Collection[Entry],
-) -> Doubts:
+) -> StaleCurves:
     """Finds the curves of a log that may be stale.
 
     Args:
@@ -50,7 +50,7 @@ def doubts(
         if {name, measure(name)}.intersection(changed)
         or (name.startswith(prefixes) and measure(name) not in _OF_OPTIMIZER)
     }
-    found = Doubts(own, {name for entry in others for name in entry.logs})
+    found = StaleCurves(own, {name for entry in others for name in entry.logs})
     if own or others:  # Nothing says what the others depend on, as if another process logged them.
         known = {name for entry in same for name in entry.logs}
         found.logged.update(logged_by_callbacks(records).keys() - known)
@@ -59,9 +59,9 @@ def doubts(
     return found
 
 
-def without(records: Sequence[Record], doubted: Doubts) -> list[Record]:
-    """Returns a log without the curves in doubt."""
-    kept = ({k: x for k, x in each.items() if k not in doubted[LOGGED in each]} for each in records)
+def without(records: Sequence[Record], stale: StaleCurves) -> list[Record]:
+    """Returns a log without the stale curves."""
+    kept = ({k: x for k, x in each.items() if k not in stale[LOGGED in each]} for each in records)
     return [each for each in kept if each.keys() - {"step", *MARKS}]
 
 

@@ -39,13 +39,13 @@ def inherited(run: Run, source: storage.Path, step: int) -> tuple[list[Record], 
         saved = callback_record.read(source)
         saved = saved if "callbacks" in saved else dict(callback_record.EMPTY)
         earlier, others = CallbackRecord(run).match(saved)
-        doubted = curves.doubts(records, changed, [x for x in earlier if x is not None], others)
+        stale = curves.find_stale(records, changed, [x for x in earlier if x is not None], others)
         has_stopped = step == (workdir.read_summary(source) or {}).get("steps") != config["steps"]
-        goes_on = all(earlier) and not (others or any(doubted) or has_stopped)
-        doubted.own.update(() if is_built_in else _of_scores(records, new))
-        doubted.own.update(() if run.config.clock.enabled else ["virtual_seconds"])
+        goes_on = all(earlier) and not (others or any(stale) or has_stopped)
+        stale.own.update(() if is_built_in else _of_scores(records, new))
+        stale.own.update(() if run.config.clock.enabled else ["virtual_seconds"])
         marks = {} if goes_on else {RESTORED: 1}
-        kept = [with_null(each) | marks for each in curves.without(records, doubted)]
+        kept = [with_null(each) | marks for each in curves.without(records, stale)]
         return kept, saved if goes_on else {}
 
     records, callbacks = run.processes.on_first(select, CheckpointError)

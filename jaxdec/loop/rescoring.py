@@ -61,7 +61,7 @@ def score_again(store: Store, plan: Plan) -> None:
 
     # Of asynchronous workers, only the first calls the callbacks.
     callbacks = run.task.callbacks * (run.processes.is_first or not run.settings.traits.has_workers)
-    record, vouched = CallbackRecord(run), len(log.history)
+    record, before_callbacks = CallbackRecord(run), len(log.history)
     runner = CallbackRunner(callbacks, run.evaluator, None, log, record=record)
     if run.task.callbacks:
         weights = run.program.node_weights(state)
@@ -70,7 +70,7 @@ def score_again(store: Store, plan: Plan) -> None:
     check = functools.partial(_check_decisions, run, folder, plan, record.entries, log.history)
     has_new_best = run.processes.on_first(check, ConfigError)
     record.settle()
-    store.records = _with_first_values(log.history, vouched)
+    store.records = _with_first_values(log.history, before_callbacks)
     store.summary = _summary(plan, log, store.records)
     if plan.first["has_best"] and not has_new_best:
         store.summary |= _best_scores(runner, store.read_best(folder), store.records, step)

@@ -68,17 +68,17 @@ def plan(
         changed = [name for each in compared.of_scoring(old) for name in each.curves]
         earlier, others = _matched(first["callbacks"], old, new, now)
         same = [each for each in earlier if each is not None]
-        doubted = curves.doubts(first["records"], changed, same, others)
+        stale = curves.find_stale(first["records"], changed, same, others)
         if not (first["callbacks"] or old.own):  # Nothing says what its callbacks have read.
             same = [Entry("of the run", {}, [EVERY])]
         for entry in _deciding(first, [*same, *others], run.settings.steps):
             if entry in others:
                 refuse(folder, entry, "it is edited or removed")
-            if read_ := doubted.read_by(entry):
+            if read_ := stale.read_by(entry):
                 refuse(folder, entry, f"it watches {read_[0]}, which has changed")
         if old.own is None:  # Only a stand-in has been compared.
             new = dataclasses.replace(new, own=None)
-        records = [with_null(each) for each in curves.without(first["records"], doubted)]
+        records = [with_null(each) for each in curves.without(first["records"], stale)]
         return Plan(reasons, vars(new), first, records, [vars(x) if x else None for x in earlier])
 
     return Plan(*run.processes.on_first(decide, ConfigError))

@@ -141,7 +141,7 @@ def touched(folder, names):
 
 
 @pytest.mark.parametrize(
-    ("others", "doubtful", "use"),
+    ("others", "ambiguous", "use"),
     [
         ("a.jsonl b.jsonl", "chats_test.jsonl", "held out"),
         ("strength_training.jsonl", "game_dev.jsonl", "held out"),
@@ -153,22 +153,24 @@ def touched(folder, names):
         ("emma.txt night-train.txt", "test-pilots.txt", "trained on"),
     ],
 )
-def test_a_doubtful_file_is_used_as_in_0_4_with_remedies_that_work(others, doubtful, use, tmp_path):
-    others, doubtful = touched(tmp_path, others), touched(tmp_path, doubtful)
-    every, find = sorted(others + doubtful), record_files.find
+def test_an_ambiguous_file_is_used_as_in_0_4_with_remedies_that_work(
+    others, ambiguous, use, tmp_path
+):
+    others, ambiguous = touched(tmp_path, others), touched(tmp_path, ambiguous)
+    every, find = sorted(others + ambiguous), record_files.find
     found, as_test_files = find(tmp_path), find(others, tmp_path)
-    assert found[:2] == ((others, doubtful) if use == "held out" else (every, []))
-    assert f"({doubtful[0]} is {use})" in found.warning
-    assert as_test_files.test == (doubtful if use == "held out" else every)
-    assert f"({doubtful[0]} is held out)" in as_test_files.warning
-    assert find([tmp_path, *doubtful]) == (every, [], [], "")
-    assert find(tmp_path, doubtful) == (others, doubtful, [], "")
+    assert found[:2] == ((others, ambiguous) if use == "held out" else (every, []))
+    assert f"({ambiguous[0]} is {use})" in found.warning
+    assert as_test_files.test == (ambiguous if use == "held out" else every)
+    assert f"({ambiguous[0]} is held out)" in as_test_files.warning
+    assert find([tmp_path, *ambiguous]) == (every, [], [], "")
+    assert find(tmp_path, ambiguous) == (others, ambiguous, [], "")
     (tmp_path / "validation").mkdir()
-    moved = [x.rename(tmp_path / "validation" / x.name) for x in doubtful]
+    moved = [x.rename(tmp_path / "validation" / x.name) for x in ambiguous]
     assert find(tmp_path) == (others, moved, [], "")
 
 
-def test_a_doubtful_file_does_not_change_the_split_of_others(tmp_path):
+def test_an_ambiguous_file_does_not_change_the_split_of_others(tmp_path):
     """Version 0.4 trained on valid_small.txt."""
     train = touched(tmp_path, "a/train_large.txt b/game_dev.jsonl b/web.jsonl")
     test = touched(tmp_path, "a/valid_small.txt b/chats_test.jsonl")
@@ -188,7 +190,7 @@ def test_a_pattern_may_be_in_a_folder_with_brackets(tmp_path):
     assert record_files.find(f"{tmp_path}/[13]/*.jsonl")[0] == [other]
 
 
-def test_only_doubtful_records_are_trained_on_if_they_are_named(tmp_path):
+def test_only_ambiguous_records_are_trained_on_if_they_are_named(tmp_path):
     paths = touched(tmp_path, "game_dev.jsonl software_testing.jsonl")
     with pytest.raises(data.DataError, match="name it itself"):
         record_files.find(tmp_path)

@@ -84,7 +84,7 @@ class Attempt:
         """Ends the processes within seconds, without a checkpoint."""
         self._job.send_signal(signal.SIGUSR2)
 
-    def doubted_hosts(self) -> list[str]:
+    def suspected_hosts(self) -> list[str]:
         """Returns the hosts that may be lost without the processes noticing it soon."""
         if self.has_trained:  # The watchdog of `fit` is running.
             return []

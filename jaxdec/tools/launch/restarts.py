@@ -285,9 +285,9 @@ class RestartingJob:
 
     def _supervise(self, attempt: Attempt) -> None:
         """Ends an attempt that should have other hosts."""
-        self._hosts.survey(trusted=set(attempt.hosts) - set(attempt.doubted_hosts()))
-        if doubted := attempt.doubted_hosts():
-            if any(self._hosts.misses[host] > 1 for host in doubted):
+        self._hosts.survey(trusted=set(attempt.hosts) - set(attempt.suspected_hosts()))
+        if suspected := attempt.suspected_hosts():
+            if any(self._hosts.misses[host] > 1 for host in suspected):
                 attempt.abort()
             return
         self._hosts.misses |= dict.fromkeys(attempt.hosts, 0)
