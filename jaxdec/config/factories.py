@@ -121,7 +121,7 @@ def make_topology(config: ConfigDict, graph: Topology | None = None) -> Topology
     config = with_graph(config)
     name, is_given = config.topology.name, graph is not None
     if graph is None and name in (CUSTOM, FUNCTION):
-        graph = _saved_topology(config) if name == CUSTOM else functions.stand_in(config.nodes)
+        graph = _saved_topology(config) if name == CUSTOM else functions.placeholder(config.nodes)
     fields = topology_fields(config, graph)
     try:
         if graph is None:

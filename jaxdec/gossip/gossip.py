@@ -738,7 +738,7 @@ class Gossip:
 
     def _exchanges(self, phase: int) -> list[PermuteLink]:
         """Like `links`, but also a global average has one `PermuteLink` per peer."""
-        if self.safeguards and functions.is_stand_in(self.topology):  # A run's own has none.
+        if self.safeguards and functions.is_placeholder(self.topology):  # A run's own has none.
             raise ValueError(_NOT_THE_GRAPHS)
         return links_of(self.between.rounds[phase % self.between.period], self.axis_name)
 

@@ -1,4 +1,4 @@
-"""A stand-in for `Gossip`, for callers that have already averaged with the neighbours."""
+"""A replacement for `Gossip`, for callers that have already averaged with the neighbours."""
 
 import dataclasses
 
@@ -9,7 +9,7 @@ from jaxdec.gossip.gossip import Gossip, PyTree
 
 @dataclasses.dataclass(frozen=True)
 class PrecomputedGossip(Gossip):
-    """A stand-in for `Gossip` that returns a precomputed result instead of communicating.
+    """A replacement for `Gossip` that returns a precomputed result instead of communicating.
 
     Every call returns the attribute `delta`: the change that averaging with the neighbours makes to
     this node's values.

@@ -1,7 +1,7 @@
 """Traces a run's loss and optimizers to describe them. Nothing is compiled or run.
 
 The descriptions depend neither on the seed and the weights, nor on passes and devices. Code is
-traced on the graph `on`. Without one, a stand-in serves, which stays the same if a run is resized.
+traced on the graph `on`. Without one, a placeholder serves, which stays the same if a run is resized.
 """
 
 import dataclasses
@@ -34,14 +34,17 @@ LOSS = "loss or model"
 Shapes = Mapping[str, list[int]]  # The shape of each column of a batch.
 Memo = dict[Any, Any]
 
-_NODES, _ROUNDS = 4, 32  # The size of the stand-in, and the most distinct rounds that are traced.
+_NODES, _ROUNDS = (
+    4,
+    32,
+)  # The size of the placeholder, and the most distinct rounds that are traced.
 
 
 def own_graph(settings: Settings) -> Topology:
     """Returns a run's graph, without what its placement does to it."""
     graph = dataclasses.replace(settings.topology, outer=None, local=1)
     if settings.graphs is not None:  # Only a mesh has them in its topology.
-        return functions.stand_in(graph.n, column_stochastic=graph.column_stochastic)
+        return functions.placeholder(graph.n, column_stochastic=graph.column_stochastic)
     if len(graph.distinct_phases) <= _ROUNDS:
         return graph
     means = graph.means.intersection(range(_ROUNDS))
@@ -159,7 +162,9 @@ def describe_optimizers(
     for name, algorithm in optimizers(program).items():
         is_outer = name != "optimizer"
         if on is None or not (settings.outer if is_outer else settings.algorithm).is_method:
-            found[name] = memo.get(name) or memo.setdefault(name, _on_stand_in(algorithm, params))
+            found[name] = memo.get(name) or memo.setdefault(
+                name, _on_placeholder(algorithm, params)
+            )
             continue
         graph = on if is_outer or settings.sync is None else topology.isolated(1)
         links = [x.source for phase in graph.distinct_phases for x in graph.rounds[phase]]
@@ -189,7 +194,7 @@ def optimizers(program: Program) -> dict[str, Algorithm]:
     return found
 
 
-def _on_stand_in(algorithm: Algorithm, params: PyTree) -> Description:
+def _on_placeholder(algorithm: Algorithm, params: PyTree) -> Description:
     """Describes an optimizer on the first graph that it accepts."""
     own = algorithm.settings.topology
     for graph in _small_graphs():

@@ -76,7 +76,7 @@ def plan(
                 refuse(folder, entry, "it is edited or removed")
             if read_ := stale.read_by(entry):
                 refuse(folder, entry, f"it watches {read_[0]}, which has changed")
-        if old.own is None:  # Only a stand-in has been compared.
+        if old.own is None:  # Only a placeholder has been compared.
             new = dataclasses.replace(new, own=None)
         records = [with_null(each) for each in curves.without(first["records"], stale)]
         return Plan(reasons, vars(new), first, records, [vars(x) if x else None for x in earlier])

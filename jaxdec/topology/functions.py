@@ -9,7 +9,7 @@ from jaxdec.topology.core import Topology, offsets_round
 NAME = "a function of the step"
 
 
-def stand_in(n: int, *, column_stochastic: bool = False) -> Topology:
+def placeholder(n: int, *, column_stochastic: bool = False) -> Topology:
     """Returns a time-varying topology on which to trace an optimizer that will get its graphs.
 
     Each node sends one message per round, so the bytes of a round are the size of a message.
@@ -18,9 +18,9 @@ def stand_in(n: int, *, column_stochastic: bool = False) -> Topology:
     return Topology(NAME, n, rounds, column_stochastic=column_stochastic)
 
 
-def is_stand_in(topology: Topology) -> bool:
-    """Returns whether a topology comes from `stand_in`."""
-    return topology.name.endswith(NAME) and topology.rounds == stand_in(topology.n).rounds
+def is_placeholder(topology: Topology) -> bool:
+    """Returns whether a topology comes from `placeholder`."""
+    return topology.name.endswith(NAME) and topology.rounds == placeholder(topology.n).rounds
 
 
 @dataclasses.dataclass(frozen=True)

@@ -22,7 +22,7 @@ def _float64():
 def _given(graph, mass=None, **options):
     edges = blocks.messages(graph, 0)
     return DynamicGraphGossip(
-        functions.stand_in(graph.n),
+        functions.placeholder(graph.n),
         graph=EdgeArrays.padded(edges, graph.n, len(edges.source) + 3),
         degree=int(np.bincount(edges.receiver).max()),
         least=edges.weight.min(),

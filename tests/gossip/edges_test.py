@@ -125,9 +125,9 @@ def test_simulated_nodes_each_run_the_round_that_they_ask_for():
 
 
 def test_a_function_has_a_slot_for_every_other_node_up_to_a_limit():
-    assert edges.peers(functions.stand_in(3)).tolist() == [[1, 2], [0, 2], [0, 1]]
+    assert edges.peers(functions.placeholder(3)).tolist() == [[1, 2], [0, 2], [0, 1]]
     with pytest.raises(ValueError, match="needs 1024 slots for each of 1025 nodes"):
-        _ = Gossip(functions.stand_in(1025)).slots
+        _ = Gossip(functions.placeholder(1025)).slots
 
 
 HIERARCHICAL = Gossip(topology.hierarchical(topology.chain(2), 2), local_axis="local")

@@ -195,7 +195,7 @@ def test_a_loss_that_communicates_gets_a_warning():
     ],
     ids=["replaced", "derived", "rebuilt"],
 )
-def test_the_stand_in_for_a_function_never_runs(second, message):
+def test_the_placeholder_for_a_function_never_runs(second, message):
     with pytest.raises(ConfigError, match=message):
         total(lambda gossip, x, phase, _: x + second(gossip)(x, phase), topology=some_links)
 

@@ -169,7 +169,7 @@ class MpiEndpoint:
         self._transport.beat()
         return 2 * MAX_SLEEP
 
-    def stand_in(self, limit: float) -> None:
+    def keep_alive(self, limit: float) -> None:
         """Acts for the communication thread while that waits for the device.
 
         Another thread must call this regularly. It sends heartbeats, and declines requests so that

@@ -210,7 +210,7 @@ class _WorkerProcess:
         """Does what must not wait for the device, as all other threads may."""
         self._print_warnings()
         self._follow_progress()
-        self._endpoint.stand_in(HANG_WATCHDOGS * self._context.run.settings.watchdog_seconds)
+        self._endpoint.keep_alive(HANG_WATCHDOGS * self._context.run.settings.watchdog_seconds)
 
     def _follow_progress(self) -> None:
         """Receives the workers' gradients, and tells them all when they have reached their limit.

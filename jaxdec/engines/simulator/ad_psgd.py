@@ -34,7 +34,7 @@ class Applied(NamedTuple):
 
 
 class TimingOnlyReplica(Replica):
-    """A stand-in for a worker's model and optimizer, for simulations that only measure time."""
+    """A placeholder for a worker's model and optimizer, for simulations that only measure time."""
 
     def __init__(self) -> None:
         super().__init__(NodeModel((), (), ()), lambda grads, opt_state, params, step: (params, ()))

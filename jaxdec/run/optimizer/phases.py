@@ -52,7 +52,7 @@ def find(
 ) -> tuple[int, ...] | None:
     """Returns `Pattern.phases`, or None if that would take more than `limit` programs.
 
-    `trace(step, phase)` traces the update of a step, with a stand-in for its number as `phase`.
+    `trace(step, phase)` traces the update of a step, with a placeholder for its number as `phase`.
     If its text needs too many programs, the search is repeated with `hides_text`.
     """
     count = max(counted_steps(settings), LEAST_STEPS)
