@@ -228,7 +228,7 @@ def in_processes(args: argparse.Namespace, found: world.World) -> list[Report]:
             time.sleep(1e-3)
             watch()
 
-    found.meet()
+    found.barrier()
     close_if_done = closing(args, counts, part.replica)
     runner.run([part.worker(end)], counts, watch, finish)
     transport.flush()

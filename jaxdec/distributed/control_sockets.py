@@ -291,7 +291,7 @@ def keep_alive(wire: socket.socket) -> None:
             wire.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
-def meet(
+def rendezvous(
     coordinator: str,
     processes: int,
     process: int,
@@ -347,8 +347,8 @@ def meet(
         return [peer], _relay(upstream, time.monotonic() + timeout)
 
 
-def meet_again(job: launchers.Job, timeout: float) -> dict[int, socket.socket]:
-    """Opens further connections like those of `meet`, at its port. Returns them by process."""
+def rendezvous_again(job: launchers.Job, timeout: float) -> dict[int, socket.socket]:
+    """Opens further connections like those of `rendezvous`, at its port. Returns them by process."""
     coordinator, deadline = str(job.coordinator), time.monotonic() + timeout
     host, _, port = coordinator.rpartition(":")
     with contextlib.ExitStack() as opened:

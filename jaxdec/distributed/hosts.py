@@ -21,8 +21,8 @@ from jaxdec.distributed.control_sockets import (
     HANGS,
     HeartbeatThread,
     end_process,
-    meet,
-    meet_again,
+    rendezvous,
+    rendezvous_again,
 )
 from jaxdec.distributed.launchers import LAUNCHED, LOOPBACK, Job, listening_address
 from jaxdec.distributed.watchdog import MainThread
@@ -38,7 +38,7 @@ XLA_SECONDS = 7200  # The least time after which XLA aborts a process whose GPUs
 
 
 _watch: HeartbeatThread | None = None  # Global, like the state of jax.distributed.
-_meeting: tuple[Job, float] | None = None  # The connected job, and its timeout.
+_connection: tuple[Job, float] | None = None  # The connected job, and its timeout.
 _hostnames: list[str] = []  # Each process's hostname, once all are connected.
 _collectives = itertools.count()  # Numbers the collectives, which all processes call in order.
 
@@ -75,18 +75,18 @@ def connect(job: Job | None, timeout: float, watchdog_seconds: float) -> Iterato
 
 @contextlib.contextmanager
 def _connected(job: Job, timeout: float, watchdog_seconds: float) -> Iterator[None]:
-    global _watch, _meeting
+    global _watch, _connection
     assert job.coordinator is not None
     assert job.processes is not None
     assert job.process is not None
     if not watchdog_seconds > 0:
         raise HostsError(f"config.watchdog_seconds={watchdog_seconds} must be above 0")
     job_file.tell(connected=False)
-    peers, service = meet(
+    peers, service = rendezvous(
         job.coordinator, job.processes, job.process, timeout, job.token, job.service_port
     )
     job_file.tell(connected=True)
-    _meeting = job, timeout
+    _connection = job, timeout
     spans_hosts = any(peer.is_remote for peer in peers)
     main = MainThread(lambda: HANGS * (_watch.seconds if _watch else watchdog_seconds))
     _watch = HeartbeatThread(peers, watchdog_seconds, main=main, leads=job.process == 0)
@@ -297,7 +297,7 @@ def barrier() -> None:
     on_process_0(lambda: None, HostsError)
 
 
-def meet_at(step: int, seconds: float) -> bool:
+def try_barrier(step: int, seconds: float) -> bool:
     """Returns whether all processes call this for the same step within some seconds."""
     client = ocp.multihost.get_jax_distributed_client()
     try:
@@ -313,13 +313,13 @@ def wires() -> dict[int, socket.socket]:
 
     JAX's coordination service is too slow for that. All processes must make the first call.
     """
-    if _meeting is None:
+    if _connection is None:
         raise HostsError(
             "the hosts do not share the workdir, and jaxdec has not connected them; call "
             "jaxdec.initialize() instead of jax.distributed.initialize(), or use a shared disk"
         )
     barrier()
-    connections = meet_again(*_meeting)
+    connections = rendezvous_again(*_connection)
     barrier()  # No data may follow a greeting that is still unread.
     return connections
 

@@ -184,7 +184,7 @@ class World:
                 "an earlier run of this job lost a worker, and MPI cannot replace that process; "
                 "start the job again"
             )
-        self.meet()
+        self.barrier()
         self.transport.start_run()
 
     def gather[T](self, value: T) -> list[T]:
@@ -268,7 +268,7 @@ class World:
         """Returns whether the flag is set on any participating process."""
         return self.reduce(flag, any)
 
-    def meet(self) -> None:
+    def barrier(self) -> None:
         """Waits until all participating processes have called this method."""
         self.reduce(None, len)
 
@@ -321,7 +321,7 @@ class World:
             return
         try:
             with self.among(self.members, "exit"):
-                self.meet()
+                self.barrier()
         except (LeftBehindError, PeerLostError, PeerTimeoutError) as error:
             if code == 0:
                 print_error(f"error: {error}")
@@ -338,7 +338,7 @@ class World:
             time.sleep(self._linger)  # The first exit makes mpirun kill processes that still save.
         elif code == 0 and self._has_lost_hosts:  # The others' scripts may still be working.
             with contextlib.suppress(PeerLostError), self.among(self.members, "exit"):
-                self.meet()
+                self.barrier()
         elif code == 0 or not self.transport.unreachable:
             return
         job_file.announce_exit(code)

@@ -21,7 +21,7 @@ from jaxdec.loop.reporter import Reporter
 from jaxdec.loop.stepper import Stepper
 
 # After SIGTERM, a process waits this long for the others before a step, and this often in vain.
-MEETING_SECONDS, MEETINGS = 3.0, 2
+BARRIER_SECONDS, BARRIER_ATTEMPTS = 3.0, 2
 
 
 class Lockstep:
@@ -54,7 +54,7 @@ class Lockstep:
         self._pending: tuple[Any, int] | None = None  # The latest call's result, and its steps.
         self._is_intact = True  # A call that fails may have deleted the states.
         self._may_rescue = jax.process_count() == 1  # A process of several cannot save alone.
-        self._meetings_left = MEETINGS if run.data.streams() else 0
+        self._attempts_left = BARRIER_ATTEMPTS if run.data.streams() else 0
         self.active = {i: x for i, x in enumerate(reporters) if not x.is_stopped}
 
     @property
@@ -175,16 +175,16 @@ class Lockstep:
         """Stops all processes before a step, if one fails to load its batch after SIGTERM.
 
         The signal may also have ended a loader's workers. A process that has already begun the
-        step, or that has not received the signal, does not come to the meeting.
+        step, or that has not received the signal, does not reach the barrier.
         """
         failure = None
         try:
             yield
         except Exception as error:
             failure = error
-        if terminated.is_set() and jax.process_count() > 1 and (failure or self._meetings_left > 0):
-            if not hosts.meet_at(self.step, MEETING_SECONDS):
-                self._meetings_left -= 1
+        if terminated.is_set() and jax.process_count() > 1 and (failure or self._attempts_left > 0):
+            if not hosts.try_barrier(self.step, BARRIER_SECONDS):
+                self._attempts_left -= 1
             elif self._processes.any(failure is not None):
                 self._may_rescue = True
                 raise TrainingInterruptedError(self.step) from failure

@@ -139,8 +139,8 @@ def ends(
         else:
             for share in shares:
                 sent = now + share * x
-                meets = overlap != "none"
-                computed = np.maximum(computed, each.transfer(sent, free, meets))
+                rendezvous = overlap != "none"
+                computed = np.maximum(computed, each.transfer(sent, free, rendezvous))
             now = computed + work.update
         yield now
 

@@ -210,7 +210,7 @@ class NetworkRound:
             return self._merged.bytes_sent
         return float(np.bincount(self._hosts, self._sent[1, :, 0]).max() * self._size)
 
-    def transfer(self, ready: np.ndarray, free: Free, meets: bool = False) -> np.ndarray:
+    def transfer(self, ready: np.ndarray, free: Free, rendezvous: bool = False) -> np.ndarray:
         """Returns the time at which each node has received all its messages, [nodes, draws].
 
         The axis `draws` holds independent Monte Carlo runs.
@@ -218,7 +218,7 @@ class NetworkRound:
         Args:
           ready: the time at which each node can send, [nodes, draws].
           free: the time at which each link is next idle; updated in place.
-          meets: whether to use a rendezvous protocol, in which a transfer starts only when both
+          rendezvous: whether to use the protocol in which a transfer starts only when both
             sides are ready, and the sender waits for it to finish.
         """
         if self._is_sum:
@@ -226,18 +226,18 @@ class NetworkRound:
             free["sum"] = np.maximum(ready.max(axis=0), free.get("sum", -np.inf)) + cost.busy
             return np.broadcast_to(free["sum"] + cost.latency, ready.shape)
         if self._merged is not None:
-            return self._transfer_merged(self._merged, ready, free, meets)
+            return self._transfer_merged(self._merged, ready, free, rendezvous)
         if self._is_all_to_all:
-            return self._transfer_to_all(ready, free, meets)
+            return self._transfer_to_all(ready, free, rendezvous)
         if not self._exchanges:
             return ready
-        if meets:
+        if rendezvous:
             ready = np.maximum.reduce([ready, *(ready[each.target] for each in self._exchanges)])
         network, inside = self._network, ready
         if self._sent[0].any():
             inside = ready + self._sent[0] * network.within.seconds(self._size)
         between = self._send_times(ready, free)
-        arrived = np.maximum(inside, between) if meets else ready
+        arrived = np.maximum(inside, between) if rendezvous else ready
         for each in self._exchanges:
             came = between[each.source] + network.between.latency
             local = inside[each.source] + network.within.latency
@@ -245,9 +245,9 @@ class NetworkRound:
             arrived = np.maximum(arrived, came, out=arrived.copy(), where=each.receives[:, None])
         return self._queue_incoming(arrived, between, free) if self._crowd.any() else arrived
 
-    def _transfer_to_all(self, ready: np.ndarray, free: Free, meets: bool) -> np.ndarray:
+    def _transfer_to_all(self, ready: np.ndarray, free: Free, rendezvous: bool) -> np.ndarray:
         """Like `transfer`, if every node sends to every other. All then wait for the last."""
-        start = np.broadcast_to(ready.max(axis=0), ready.shape) if meets else ready
+        start = np.broadcast_to(ready.max(axis=0), ready.shape) if rendezvous else ready
         within, arrivals = self._network.within, []
         if self._sent[0].any():
             arrivals.append(start + self._sent[0] * within.seconds(self._size) + within.latency)
@@ -294,20 +294,20 @@ class NetworkRound:
         return np.maximum(arrived, free["in"] + self._network.between.latency)
 
     def _transfer_merged(
-        self, outer: "NetworkRound", ready: np.ndarray, free: Free, meets: bool
+        self, outer: "NetworkRound", ready: np.ndarray, free: Free, rendezvous: bool
     ) -> np.ndarray:
         """Returns the time at which each node finishes a round of hierarchical gossip.
 
         The round is a reduce-scatter within each host, gossip between hosts (timed by `outer`), and
         an all-gather within each host. `ready` holds the time at which each node can send, and
-        `free` the time at which each link is next idle. If `meets` is set, a transfer starts only
+        `free` the time at which each link is next idle. If `rendezvous` is set, a transfer starts only
         when both sides are ready.
         """
         devices, link = self._local, self._network.within
         share = (devices - 1) / devices * self._size / (link.bandwidth * link.all_reduce)
         half = share + (devices - 1) * link.round_latency
         of_hosts = ready.reshape(-1, devices, ready.shape[-1]).max(axis=1)
-        return np.repeat(outer.transfer(of_hosts + half, free, meets) + half, devices, axis=0)
+        return np.repeat(outer.transfer(of_hosts + half, free, rendezvous) + half, devices, axis=0)
 
 
 class _Permutation(NamedTuple):

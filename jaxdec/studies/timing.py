@@ -126,4 +126,6 @@ def _seconds_per_byte(graph: Topology, network: Network) -> list[float]:
     """Returns how long each round of gossip takes for each byte that the average node sends."""
     phases = [t for t in graph.distinct_phases if graph.messages(t) and not graph.is_mean(t)]
     rounds = (NetworkRound(graph, t, network, graph.n / graph.messages(t)) for t in phases[:ROUNDS])
-    return [float(each.transfer(np.zeros((graph.n, 1)), {}, meets=True).max()) for each in rounds]
+    return [
+        float(each.transfer(np.zeros((graph.n, 1)), {}, rendezvous=True).max()) for each in rounds
+    ]

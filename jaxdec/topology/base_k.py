@@ -131,14 +131,14 @@ def _simple(nodes: Sequence[int], k: int) -> list[Edges]:
     for level, (part, block) in enumerate(parts[:-1]):
         rest = [node for later, _ in parts[level + 1 :] for node in later]
         blocks = [part[b : b + block] for b in range(0, len(part), block)]
-        meeting: Edges = {
+        between_parts: Edges = {
             (members[i], node): block / remaining
             for members in blocks
             for i, node in enumerate(rest)
         }
         idle: list[Edges] = [{} for _ in range(level)]
         alone = _in_parallel([_hyper_hypercube(members, k) for members in blocks])
-        finishing.append([*idle, meeting, *alone])
+        finishing.append([*idle, between_parts, *alone])
         remaining = len(rest)
     return first + _in_parallel(finishing)
 

@@ -21,7 +21,7 @@ from configs import quickstart
 from jaxdec.config.settings import resolve
 from jaxdec.config.validate import validate
 from jaxdec.distributed import control_sockets, handshake, heartbeat
-from jaxdec.distributed.control_sockets import HeartbeatThread, meet
+from jaxdec.distributed.control_sockets import HeartbeatThread, rendezvous
 from jaxdec.distributed.launchers import Job, find
 from jaxdec.errors import ConfigError, HostsError, TrainingInterruptedError
 from jaxdec.loop.reporting.metrics import RunLog
@@ -31,7 +31,7 @@ from jaxdec.trainer.trainer import train_and_evaluate
 from jaxdec.workdir import stored
 from tests.support import runs
 from tests.support.launcher_variables import OPEN_MPI, SLURM
-from tests.support.loopback_hosts import FIELDS, HostPair, control_wires, free_port, meet_all
+from tests.support.loopback_hosts import FIELDS, HostPair, control_wires, free_port, rendezvous_of
 from tests.support.waiting import Clock, wait_until
 
 
@@ -240,7 +240,7 @@ def test_a_coordinator_on_loopback_listens_only_there(host, monkeypatch):
         return create(address, **options)
 
     monkeypatch.setattr(socket, "create_server", checked)
-    assert meet(f"{host}:{free_port()}", 1, 0, runs.HANGS)[0] == []
+    assert rendezvous(f"{host}:{free_port()}", 1, 0, runs.HANGS)[0] == []
 
 
 @pytest.mark.parametrize(
@@ -253,16 +253,16 @@ def test_a_coordinator_on_loopback_listens_only_there(host, monkeypatch):
 def test_a_process_of_another_job_neither_joins_nor_stops_the_run(intruder, message):
     address = f"127.0.0.1:{free_port()}"
     with ThreadPoolExecutor() as pool:
-        first = pool.submit(meet, address, 2, 0, 60, "ours")
+        first = pool.submit(rendezvous, address, 2, 0, 60, "ours")
         with pytest.raises(HostsError, match=message):
-            meet(address, *intruder)
-        (coordinator,), _ = meet(address, 2, 1, 60, "ours")
+            rendezvous(address, *intruder)
+        (coordinator,), _ = rendezvous(address, 2, 1, 60, "ours")
         (peer,), _ = first.result()
     with coordinator.wire, peer.wire:
         assert peer.wire.getpeername()[1] == coordinator.wire.getsockname()[1]
 
 
-def _meet_as(*indices):
+def _rendezvous_as(*indices):
     """Starts these processes of a job of three. The time is up once all of them have arrived."""
 
     def accept(*arguments, accept=handshake.accept):
@@ -271,16 +271,16 @@ def _meet_as(*indices):
 
     address = f"127.0.0.1:{free_port()}"
     with mock.patch.object(handshake, "accept", accept):
-        return meet_all(*[(address, 3, i, runs.HANGS) for i in indices])
+        return rendezvous_of(*[(address, 3, i, runs.HANGS) for i in indices])
 
 
 def test_a_duplicate_index_is_named_by_all():
-    outcomes = _meet_as(0, 1, 1)
+    outcomes = _rendezvous_as(0, 1, 1)
     assert all("--process=1 is used twice" in outcome for outcome in outcomes)
 
 
 def test_a_process_that_does_not_come_is_named():
-    outcomes = _meet_as(0, 2)
+    outcomes = _rendezvous_as(0, 2)
     assert all("process 1 of 3 did not connect" in outcome for outcome in outcomes)
 
 
@@ -290,10 +290,10 @@ def test_stray_connections_neither_join_nor_delay_the_run():
     greetings = [b"GET / HTTP/1.1\n", b"[]\n", b"\xff\n", b"[" * 3000 + b"\n", b"x" * 9000]
     greetings += [unsigned, b'{"lost": "stop"}\n', b'{"proof": "\\ud800"}\n', b"{", b"", b"", b""]
     with ThreadPoolExecutor() as pool, contextlib.ExitStack() as strays:
-        first = pool.submit(meet, f"127.0.0.1:{port}", 2, 0, 60)
+        first = pool.submit(rendezvous, f"127.0.0.1:{port}", 2, 0, 60)
         for greeting in greetings:
             strays.enter_context(_connected(port)).sendall(greeting)
-        (coordinator,), _ = meet(f"127.0.0.1:{port}", 2, 1, 60)
+        (coordinator,), _ = rendezvous(f"127.0.0.1:{port}", 2, 1, 60)
         (peer,), _ = first.result()
     with coordinator.wire, peer.wire:
         assert peer.name.startswith(f"process 1 (pid {os.getpid()}")
@@ -323,7 +323,7 @@ def test_a_wrong_coordinator_is_named_in_time(coordinator, process, message, mon
     clock = _inject_clock(monkeypatch)
     start = clock.now
     with pytest.raises(HostsError, match=message):
-        meet(coordinator.format(port=free_port()), 2, process, 1)
+        rendezvous(coordinator.format(port=free_port()), 2, process, 1)
     assert clock.now - start < 1.1
 
 
@@ -332,11 +332,11 @@ def test_a_port_in_use_is_named(monkeypatch):
     with socket.create_server(("", 0)) as other:
         address = f"127.0.0.1:{other.getsockname()[1]}"
         with pytest.raises(HostsError, match=r"cannot listen at .*in use.*use another port"):
-            meet(address, 2, 0, 5)
+            rendezvous(address, 2, 0, 5)
         with pytest.raises(HostsError, match=r"cannot listen at --service_port=.*in use"):
-            meet(f"127.0.0.1:{free_port()}", 2, 0, 5, service_port=other.getsockname()[1])
+            rendezvous(f"127.0.0.1:{free_port()}", 2, 0, 5, service_port=other.getsockname()[1])
         with pytest.raises(HostsError, match="is another program"):
-            meet(address, 2, 1, 0.5)
+            rendezvous(address, 2, 1, 0.5)
 
 
 def test_all_are_told_of_a_death_that_one_sees():

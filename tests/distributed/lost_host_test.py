@@ -88,7 +88,7 @@ def test_idle_connections_have_keepalive():
     address = f"127.0.0.1:{free_port()}"
     jobs = [launchers.Job(address, 2, process) for process in range(2)]
     with ThreadPoolExecutor() as pool:
-        for wires in pool.map(control_sockets.meet_again, jobs, [runs.HANGS] * 2):
+        for wires in pool.map(control_sockets.rendezvous_again, jobs, [runs.HANGS] * 2):
             with next(iter(wires.values())) as wire:
                 assert is_kept(wire)
     with socket.create_server(("127.0.0.1", 0)) as server:

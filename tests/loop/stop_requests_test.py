@@ -44,7 +44,7 @@ import signal, sys, jax, jaxdec, numpy as np
 from jaxdec.loop import lockstep
 
 jaxdec.initialize()
-lockstep.MEETING_SECONDS = 600
+lockstep.BARRIER_SECONDS = 600
 fetch = lockstep.Lockstep._load
 
 def load(self, run, count):  # The notice arrives between two steps, and ends one host's loader.

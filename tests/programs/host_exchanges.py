@@ -35,7 +35,7 @@ def main():
                 arrived = [exchange.start(step, number, each) for number, each in messages]
                 for number, each in enumerate(arrived):
                     heard[f"{step} {number}"] = np.stack(exchange.get(each))
-            found.meet()  # The others may still be receiving.
+            found.barrier()  # The others may still be receiving.
         np.savez(pathlib.Path(sys.argv[1]) / f"{found.rank}.npz", **heard)
 
 

@@ -82,5 +82,5 @@ if __name__ == "__main__":
             check_sliced_means(opened)
             with pytest.raises(ConfigError, match="cannot communicate through scan"):
                 program_of(lambda x: lax.map(lambda y: lax.psum(y, "node"), x), opened, X)
-            world.meet()
+            world.barrier()
         print("passed")

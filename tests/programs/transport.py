@@ -52,7 +52,7 @@ def check_death(world):
     if world.rank == 0:
         os.kill(os.getpid(), signal.SIGKILL)
     with pytest.raises(PeerLostError, match="worker 0 is lost"):
-        world.meet()
+        world.barrier()
     with world.among([1, 2], "survivors"):
         for size in (5.0, 700_001.0):  # The second is summed in three parts.
             arrays = [np.arange(size) * world.rank, np.array(world.rank)]

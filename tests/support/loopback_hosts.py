@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 
-from jaxdec.distributed.control_sockets import meet
+from jaxdec.distributed.control_sockets import rendezvous
 from jaxdec.errors import HostsError
 from tests import ROOT
 from tests.support import runs
@@ -81,13 +81,13 @@ class HostPair:
         return ends
 
 
-def meet_all(*calls):
-    """Calls `meet` concurrently with each argument tuple, and returns the results or errors."""
+def rendezvous_of(*calls):
+    """Calls `rendezvous` concurrently with each argument tuple, and returns the results or errors."""
     outcomes = [None] * len(calls)
 
     def call(i):
         try:
-            outcomes[i] = meet(*calls[i])
+            outcomes[i] = rendezvous(*calls[i])
         except HostsError as error:
             outcomes[i] = str(error)
 
@@ -103,7 +103,7 @@ def meet_all(*calls):
 def control_wires(n):
     """Yields the control connections of n processes, all emulated in this one."""
     address = f"127.0.0.1:{free_port()}"
-    outcomes = meet_all(*[(address, n, i, runs.HANGS) for i in range(n)])
+    outcomes = rendezvous_of(*[(address, n, i, runs.HANGS) for i in range(n)])
     peers = [found for found, _ in outcomes]
     yield peers
     for peer in itertools.chain(*peers):

@@ -174,7 +174,7 @@ def test_staleness_counts_the_updates_of_all_and_the_averages_of_oneself():
     applied = [each for each in course if each.worker == 1]
     assert [each.staleness for each in applied] == [10, 11, 10, 5]
     assert [each.own_staleness for each in applied] == [10, 11, 10, 5]
-    assert course.meetings == {(0, 1): 36}
+    assert course.pair_counts == {(0, 1): 36}
 
 
 @pytest.mark.slow
@@ -302,7 +302,7 @@ def test_the_mean_mixing_matrix_and_its_gap():
     assert gap(mean_mixing_matrix(odds(asks), 4)) == pytest.approx(0.25)
     compute = GradientTimes(4, Compute(1.0, 0.5))
     _, course = _timed(4, asks, 4 * 4000, compute=compute, latency=0.1)
-    W = mean_mixing_matrix(course.meetings, 4)
+    W = mean_mixing_matrix(course.pair_counts, 4)
     np.testing.assert_allclose(W.sum(axis=1), 1)
     assert gap(W) == pytest.approx(0.25, abs=0.01)
 

@@ -188,7 +188,7 @@ class _WorkerProcess:
             self._context.log.note(
                 "mpirun was started without --with-ft ulfm, so the run stops if any process dies"
             )
-        self._world.meet()
+        self._world.barrier()
         self._transport.is_asynchronous = True
         try:
             with self._transport.keep_alive(self._pulse):

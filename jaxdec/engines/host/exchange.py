@@ -57,7 +57,7 @@ class BackgroundExchange:
         self._seconds = 0.0  # The duration of the collective that finished last.
 
     def __enter__(self) -> "BackgroundExchange":
-        self.world.meet()  # Heartbeats are expected from here on.
+        self.world.barrier()  # Heartbeats are expected from here on.
         self._thread: Future[Any] = self._executor.submit(self._run)
         return self
 

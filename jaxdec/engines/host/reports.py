@@ -205,7 +205,7 @@ class Reports:
             reporter.save_and_evaluate(state, total, stops)
         if stops or reporter.is_stopped or reporter.step == self._context.run.settings.steps:
             self._context.checkpoints.wait()
-            self._exchange.world.meet()  # Heartbeats continue until every process is done.
+            self._exchange.world.barrier()  # Heartbeats continue until every process is done.
         if reporter.is_stopped:
             raise _StoppedError
         if stops:

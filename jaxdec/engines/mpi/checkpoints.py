@@ -95,11 +95,11 @@ class NodeCheckpoints(Checkpoints):
                             path.unlink()
             if len(self._world.members) < self._world.size:  # One may have died while it saved.
                 self._write_manifest(self._saving)
-        self._world.meet()
+        self._world.barrier()
         if self._saving is not None and self._cleaned_for != (members := [*self._world.members]):
             if self._disks.is_owner or self._world.rank == members[0]:
                 self._remove_abandoned(self._saving)
-            self._world.meet()
+            self._world.barrier()
             self._cleaned_for = members
 
     def save_alone(self, states: Mapping[int, TrainState], dtypes: Any) -> None:

@@ -33,9 +33,9 @@ class Disks:
         try:
             folder.mkdir(parents=True, exist_ok=True)
             markers[-1].touch()
-            world.meet()
+            world.barrier()
             self.is_owner = not any(marker.exists() for marker in markers[:-1])
-            world.meet()
+            world.barrier()
         except OSError as error:
             raise ConfigError(f"--workdir={folder} cannot be used: {error}; use another") from error
         finally:

@@ -122,7 +122,7 @@ def train_with_survivors[T](world: World, train: Callable[[Snapshots], T]) -> T:
             step = max(oldest) if min(oldest) >= 0 else None
             snapshots.states = {at: x for at, x in snapshots.states.items() if at == step}
             result = train(snapshots)
-            world.meet()  # Waiting in `shrink` would keep a core busy.
+            world.barrier()  # Waiting in `shrink` would keep a core busy.
         except PeerLostError:
             if not world.can_shrink():
                 raise

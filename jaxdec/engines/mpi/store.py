@@ -139,4 +139,4 @@ def share_records(disks: Disks, folder: storage.Path) -> None:
     longest = disks.on_each(lambda: own if len(own) == size else None, CheckpointError)
     if disks.is_owner and longest and len(own) < size:
         workdir.write_whole(path, longest)
-    disks.world.meet()
+    disks.world.barrier()

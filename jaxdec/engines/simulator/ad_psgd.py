@@ -184,7 +184,7 @@ class AdPsgd(Asynchronous):
       seed: the seed for choosing neighbours.
 
     Attributes:
-      meetings: the number of exchanges of each pair (asking worker, answering worker).
+      pair_counts: the number of exchanges of each pair (asking worker, answering worker).
       exchanges: their sum.
     """
 
@@ -204,7 +204,7 @@ class AdPsgd(Asynchronous):
             _WorkerState(i, replica, asks.get(i, ()), np.random.default_rng([seed, i, 0]))
             for i, replica in enumerate(replicas)
         ]
-        self.meetings, self.exchanges = collections.Counter[tuple[int, int]](), 0
+        self.pair_counts, self.exchanges = collections.Counter[tuple[int, int]](), 0
         self._rate = AveragingRate(cluster.workers, mode)
 
     def begin(self, worker: int) -> None:
@@ -266,7 +266,7 @@ class AdPsgd(Asynchronous):
             peer.averages += 1
             peer.exchanging = False
         asking, answering = one[0], other[0]
-        self.meetings[asking.number, answering.number] += 1
+        self.pair_counts[asking.number, answering.number] += 1
         self.exchanges += 1
         for peer in (answering, asking):
             if peer.waiting is not None:

@@ -85,7 +85,7 @@ class ReadySimulation:
             with storage.Mirror(folder) as mirror:
                 np.save(
                     mirror.folder / "mixing.npy",
-                    mean_mixing_matrix(self.events.meetings, self.cluster.workers).toarray(),
+                    mean_mixing_matrix(self.events.pair_counts, self.cluster.workers).toarray(),
                 )
 
     def summary(self) -> dict[str, Any]:
@@ -98,7 +98,7 @@ class ReadySimulation:
         found: dict[str, Any] = {"bytes_sent": self.cluster.network.sent}
         if isinstance(self.events, AdPsgd):
             n, found["exchanges"] = self.cluster.workers, self.events.exchanges
-            found["mixing_gap"] = gap(mean_mixing_matrix(self.events.meetings, n))
+            found["mixing_gap"] = gap(mean_mixing_matrix(self.events.pair_counts, n))
             found["mixing_gap_uniform"] = gap(mean_mixing_matrix(odds(self.asks), n))
         return found
 

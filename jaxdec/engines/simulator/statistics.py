@@ -81,20 +81,23 @@ class GradientStatistics:
         }
 
 
-def mean_mixing_matrix(meetings: Mapping[tuple[int, int], float], n: int) -> "sparse.csr_array":
+def mean_mixing_matrix(pair_counts: Mapping[tuple[int, int], float], n: int) -> "sparse.csr_array":
     """Returns the mean mixing matrix over exchanges in which two workers average their models.
 
     An exchange between i and j has the matrix I − ½(e_i − e_j)(e_i − e_j)ᵀ, where e_i is the i-th
     unit vector. Without exchanges, the result is the identity.
 
     Args:
-      meetings: the count or probability of exchanges between each pair of workers.
+      pair_counts: the count or probability of exchanges between each pair of workers.
       n: the number of workers.
 
     >>> mean_mixing_matrix({(0, 1): 3}, 2).toarray().tolist()
     [[0.5, 0.5], [0.5, 0.5]]
     """
-    counts, pairs = np.array([*meetings.values()], float), np.array([*meetings], int).reshape(-1, 2)
+    counts, pairs = (
+        np.array([*pair_counts.values()], float),
+        np.array([*pair_counts], int).reshape(-1, 2),
+    )
     shares = sparse.csr_array((counts / counts.sum(), tuple(pairs.T)), shape=(n, n))
     return sparse.csr_array(sparse.identity(n) - sparse.csgraph.laplacian(shares + shares.T) / 2)
 

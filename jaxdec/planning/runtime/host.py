@@ -99,7 +99,7 @@ class HostStepTimer:
             own.begin(exchange, 0)
             for step in range(total):
                 if step == 2:  # synchronize once compilation is over
-                    exchange.world.meet()
+                    exchange.world.barrier()
                 exchange.waited = 0.0
                 if not overlaps:
                     exchange.settle()
@@ -113,7 +113,7 @@ class HostStepTimer:
                 jax.block_until_ready(own.params)
                 stepped = time.perf_counter() - computed - (exchange.waited - before)
                 seconds[step] = computed - began, stepped, exchange.waited
-            exchange.world.meet()  # others may still receive
+            exchange.world.barrier()  # others may still receive
         return Steps(*seconds[warm:].T)
 
 
@@ -139,5 +139,5 @@ def time_messages(world: World, graph: Topology, size: int, repeats: int) -> np.
             for arrived in [exchange.start(step, number, each) for number, each in buckets]:
                 exchange.get(arrived)
             seconds[step] = time.perf_counter() - began
-        exchange.world.meet()  # others may still receive
+        exchange.world.barrier()  # others may still receive
     return seconds[2:]

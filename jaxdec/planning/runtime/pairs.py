@@ -69,7 +69,7 @@ def pace(
     # Each pairwise average is a projection (W² = W), so the mean matrix also gives the contraction
     # of squared distances.
     exchanges = events.exchanges / steps
-    left = (1 - gap(mean_mixing_matrix(events.meetings, n))) ** (exchanges / 2)
+    left = (1 - gap(mean_mixing_matrix(events.pair_counts, n))) ** (exchanges / 2)
     return StepCost(
         last.seconds / steps, cluster.network.sent / steps / n, float(left), 2 * exchanges / n
     )
