@@ -348,7 +348,7 @@ def rendezvous(
 
 
 def rendezvous_again(job: launchers.Job, timeout: float) -> dict[int, socket.socket]:
-    """Opens further connections like those of `rendezvous`, at its port. Returns them by process."""
+    """Opens more connections like those of `rendezvous`, at its port. Returns them by process."""
     coordinator, deadline = str(job.coordinator), time.monotonic() + timeout
     host, _, port = coordinator.rpartition(":")
     with contextlib.ExitStack() as opened:

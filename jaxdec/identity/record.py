@@ -40,8 +40,8 @@ class Identity:
     """What a run trains, as JSON values. Nothing in it is a value of the data.
 
     Attributes:
-      code: The description of each of the user's functions on a placeholder for the graph, or None if
-        an earlier version of jaxdec has left none.
+      code: The description of each of the user's functions on a placeholder for the graph, or None
+        if an earlier version of jaxdec has left none.
       own: The same on the run's own graph, which has `own_nodes` nodes.
       options: JAX's options for random numbers and for precision.
       reader: A digest of the code behind training data that `data` has only samples of, or None if

@@ -1,7 +1,7 @@
 """Traces a run's loss and optimizers to describe them. Nothing is compiled or run.
 
 The descriptions depend neither on the seed and the weights, nor on passes and devices. Code is
-traced on the graph `on`. Without one, a placeholder serves, which stays the same if a run is resized.
+traced on the graph `on`. Without one, a placeholder serves, which a resize does not change.
 """
 
 import dataclasses

@@ -14,9 +14,9 @@ from jaxdec.xla.simulation.per_node import SimulatedFunction
 from jaxdec.xla.tracing.jaxprs import has_convolution, work_of
 
 MIN_LOOP_STEPS = 8  # If fewer batches fit into a call, the cost of a call no longer matters.
-# The most weights of all nodes that an event buffer, or a study's runs on a CPU, hold several times.
+# The most weights of all nodes that an event buffer, or a study on a CPU, holds several times.
 MAX_COPIED_BYTES = 2**28
-# On a CPU, a convolution takes up to ten times as long in a loop. Buffering still pays if a gradient
+# On a CPU, a convolution takes up to ten times as long in a loop. Buffering pays if a gradient
 # has fewer FLOPs than this, and the run has enough gradients to repay compiling it.
 MAX_BUFFERED_FLOPS, MIN_BUFFERED_GRADIENTS = 4e6, 900
 

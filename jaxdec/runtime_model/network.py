@@ -300,7 +300,7 @@ class NetworkRound:
 
         The round is a reduce-scatter within each host, gossip between hosts (timed by `outer`), and
         an all-gather within each host. `ready` holds the time at which each node can send, and
-        `free` the time at which each link is next idle. If `rendezvous` is set, a transfer starts only
+        `free` the time at which each link is next idle. With `rendezvous`, a transfer starts only
         when both sides are ready.
         """
         devices, link = self._local, self._network.within

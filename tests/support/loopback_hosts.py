@@ -82,7 +82,7 @@ class HostPair:
 
 
 def rendezvous_of(*calls):
-    """Calls `rendezvous` concurrently with each argument tuple, and returns the results or errors."""
+    """Calls `rendezvous` concurrently with each argument tuple. Returns the results or errors."""
     outcomes = [None] * len(calls)
 
     def call(i):

@@ -375,7 +375,7 @@ def options(
     Args:
       profile: the compute times, link speeds and model size.
       config: supplies the algorithm, and the topology to include.
-      load: the size and timing of the algorithm's messages, from `traffic_of`.
+      traffic: the size and timing of the algorithm's messages, from `traffic_of`.
       nodes: the number of nodes.
       steps: the number of steps in each Monte Carlo run.
       draws: the number of Monte Carlo runs.
