@@ -215,6 +215,6 @@ class MeanHead(nnx.Module):
         self.linear = nnx.Linear(channels, classes, dtype=dtype, rngs=rngs)
 
     def __call__(self, x_BxHxWxC: jax.Array) -> jax.Array:
-        # On CPUs, XLA would fuse the last convolutions with the mean, which gives NaN in bfloat16.
+        # On CPUs, jax 0.12.1 fuses the last convolutions with the mean, to NaN in bfloat16.
         x_BxHxWxC = jax.lax.optimization_barrier(x_BxHxWxC)
         return self.linear(jnp.mean(x_BxHxWxC, axis=(1, 2))).astype(jnp.float32)

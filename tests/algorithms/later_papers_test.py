@@ -39,7 +39,7 @@ def float64():
 def from_manual(name):
     """Returns a function of docs/edges.md, with its source."""
     page = (ROOT / "docs" / "edges.md").read_text()
-    source = re.search(rf"^def {name}\(.*?\n(?=\n\n)", page, re.S | re.M)[0]
+    source = re.search(rf"^def {name}\(.*?\n(?=\n\n|```)", page, re.S | re.M)[0]
     names = {"jax": jax, "jnp": jnp, "np": np, "optax": optax, "jaxdec": jaxdec}
     exec(source, names)
     names[name].source = source
@@ -247,7 +247,7 @@ def test_edge_consensus_learning(lift):
 
 def power_gossip_rule(matrix, network, X, t, state):
     links = network.links(matrix(t), SHAPE[1 - t % 2])
-    return from_manual("power_recursion")(X, gradient(X, t), links, RATE, state, t)
+    return power_recursion(X, gradient(X, t), links, RATE, state, t)
 
 
 @LIFTS
@@ -377,6 +377,65 @@ def test_storm_with_microbatches(lift):
         return network.pull(W, X - RATE * state["V"])
 
     Network().check(fit(storm, topology=GRAPH, lift=lift, accumulate=2), rule)
+
+
+def push_pull_recursion(X, G, R, rate, state, C):
+    state["Y"] = C @ state["Y"] + G - state["G"]
+    state["G"] = G
+    return R @ (X - rate * state["Y"])
+
+
+def power_recursion(X, G, W, rate, state, step):
+    X = (X - rate * G).reshape(-1, 3, 2)
+    X = X.mT if step % 2 else X
+    change = np.zeros_like(X)
+    for i, j in np.argwhere(np.triu(W, 1)):
+        p = state.get((i, j, step % 2), np.ones(X.shape[1]))
+        p = p / np.linalg.norm(p)
+        q = state[i, j, 1 - step % 2] = p @ (X[j] - X[i])
+        change[i] += W[i, j] * np.outer(p, q)
+        change[j] -= W[j, i] * np.outer(p, q)
+    return ((X + change).mT if step % 2 else X + change).reshape(-1, 6)
+
+
+def clipped_recursion(X, G, W, rate, state, radius):
+    state["m"] = 0.5 * state["m"] + G
+    X = X - rate * state["m"]
+    D = X[None] - X[:, None]  # D[i, j] = X[j] − X[i]
+    shares = radius / np.maximum(np.linalg.norm(D, axis=2), radius)
+    return X + np.einsum("ij,ijk->ik", W * shares, D)
+
+
+def test_the_manuals_push_pull_on_a_tree():
+    R = np.eye(4)[[0, 0, 0, 1]]  # Each node takes its parent's model.
+    tree = topology.from_matrices(R)
+    jaxdec.testing.check_algorithm(from_manual("push_pull"), push_pull_recursion, tree, C=R.T)
+
+
+def test_the_manuals_power_gossip():
+    method = from_manual("power_gossip")
+    jaxdec.testing.check_algorithm(method, power_recursion, params=np.zeros((3, 2)))
+
+
+def test_the_manuals_clipped_gossip():
+    jaxdec.testing.check_algorithm(from_manual("clipped_gossip"), clipped_recursion, radius=0.1)
+
+
+def test_clipping_keeps_a_faulty_node_from_spreading_its_model():
+    def worst_honest_error(optimizer):
+        result = jaxdec.fit(
+            jnp.zeros(()),
+            lambda x, batch: jnp.mean((x - batch) ** 2) / 2,
+            train=jaxdec.each_node(lambda node: np.full(16, 1.0 if node else 1000.0)),
+            optimizer=optimizer,
+            topology="ring",
+            steps=100,
+        )
+        return max(abs(result.node(i) - 1) for i in range(1, 8))
+
+    clipped = from_manual("clipped_gossip")
+    assert worst_honest_error(optax.sgd(0.1, momentum=0.5)) > 100
+    assert worst_honest_error(lambda gossip: clipped(gossip, 0.1)) < 0.2
 
 
 def test_each_method_takes_at_most_twenty_lines():
