@@ -7,7 +7,7 @@ import tempfile
 import numpy as np
 
 from jaxdec.peers import hub, messages, server
-from jaxdec.peers.member import Member, Revival
+from jaxdec.peers.member import GenerationStart, Member
 from jaxdec.peers.options import Options
 from jaxdec.peers.peer import Peer
 
@@ -22,7 +22,9 @@ def measure(megabytes: int) -> float:
             own.running(hub.Addresses("127.0.0.1:0")) as running,
             Peer(Options(hub=str(own.invitation_file()))) as peer,
         ):
-            record = peer.result(peer.call(Member.revive, Revival(None, steps=2, step=0, block=0)))
+            record = peer.result(
+                peer.call(Member.revive, GenerationStart(None, steps=2, step=0, block=0))
+            )
             peer.result(peer.call(Member.report, generation=record.generation))
             arrays = [np.ones(10**6, np.uint8)] * megabytes
             size = messages.size(

@@ -1,4 +1,4 @@
-"""A run's documents on the hub: its record, settings, seats, leases, history and data counter."""
+"""A run's documents on the hub: its record, settings, indices, leases, history and data counter."""
 
 import asyncio
 import contextlib

@@ -17,7 +17,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.peers import UNRECORDED_PROTOCOL, offers, options
 from jaxdec.peers.donating import StateMessageLayout
 from jaxdec.peers.learner import Arrays, Learner, Observer
-from jaxdec.peers.member import Member, Revival
+from jaxdec.peers.member import GenerationStart, Member
 from jaxdec.peers.messenger import POLL_SECONDS, Messenger
 from jaxdec.peers.plan import Plan
 from jaxdec.peers.records import LEASE_SECONDS, MessageError, PeerLease, RunState, Stored
@@ -246,7 +246,7 @@ class Joiner:
         block = self._plan.first_block(step)
         digest = None if stored else own.digest
         unusable = tuple(self._unusable)
-        start = Revival(after, self._plan.steps, step, block, own.origin, unusable, digest)
+        start = GenerationStart(after, self._plan.steps, step, block, own.origin, unusable, digest)
         if (new := self._messenger.result(self._peer.call(Member.revive, start))) is None:
             return None
         if stored is None:

@@ -81,7 +81,7 @@ class Needs(NamedTuple):
     updates: int
 
 
-class Revival(NamedTuple):
+class GenerationStart(NamedTuple):
     """The start of a generation.
 
     Attributes:
@@ -201,9 +201,9 @@ class Member:
             address = invitation.public_address("JAXDEC_ADDRESS", options.address, host, port)
             self._lease = dataclasses.replace(self._lease, address=address)
         # Only a refresh registers the run again if the hub loses its store meanwhile.
-        await first_of(self._take_seat(), self._follow_record())
+        await first_of(self._claim_index(), self._follow_record())
 
-    async def _take_seat(self) -> None:
+    async def _claim_index(self) -> None:
         await self._renew()
         node = await node_indices.take(self._documents, self._options, self._id)
         self._lease = dataclasses.replace(self._lease, node=node, has_node=True)
@@ -380,7 +380,7 @@ class Member:
         """Returns entries of the run's history. See `Documents.history`."""
         return await self._documents.history(first, end)
 
-    async def revive(self, start: Revival) -> RunState | None:
+    async def revive(self, start: GenerationStart) -> RunState | None:
         """Starts a generation with only this peer, and returns its record.
 
         Returns None if another peer was first, or if the hub has got a later checkpoint meanwhile.

@@ -5,7 +5,7 @@ import itertools
 
 from jaxdec.peers.documents import Documents
 from jaxdec.peers.options import Options
-from jaxdec.peers.records import Seat
+from jaxdec.peers.records import IndexClaim
 
 SILENCE_SECONDS = 4.0  # A lease that is not renewed for this long is that of a crashed machine.
 
@@ -17,13 +17,13 @@ async def take(documents: Documents, options: Options, peer: str) -> int:
     cloned machines have the same host name and workdir.
     """
     while True:
-        found, revision = await documents.read(tuple[Seat, ...], "seats")
-        seats = found or ()
+        found, revision = await documents.read(tuple[IndexClaim, ...], "seats")
+        claims = found or ()
         leases = {x.peer: x for x in await documents.leases() if x.peer != peer}
-        # A peer whose lease shows no index yet holds the one in its seat.
-        holders = {seat.node: seat.peer for seat in seats if seat.peer in leases}
+        # A peer whose lease shows no index yet holds the one that it has claimed.
+        holders = {claim.node: claim.peer for claim in claims if claim.peer in leases}
         holders |= {x.node: x.peer for x in leases.values() if x.has_node}
-        former = [seat.node for seat in seats if seat.place == (options.place or "")]
+        former = [claim.node for claim in claims if claim.place == (options.place or "")]
         former = former if options.former_node is None else [options.former_node]
         if options.node is None and former and all(node in holders for node in former):
             await asyncio.sleep(SILENCE_SECONDS)
@@ -32,6 +32,8 @@ async def take(documents: Documents, options: Options, peer: str) -> int:
                     del holders[node]
         free = (node for node in itertools.chain(former, itertools.count()) if node not in holders)
         node = next(free) if options.node is None else options.node
-        others = [seat for seat in seats if seat.node != node and seat.peer != peer]
-        if await documents.write("seats", [*others, Seat(node, peer, options.place)], revision):
+        others = [claim for claim in claims if claim.node != node and claim.peer != peer]
+        if await documents.write(
+            "seats", [*others, IndexClaim(node, peer, options.place)], revision
+        ):
             return node

@@ -303,7 +303,7 @@ class RunId:
 
 
 @dataclasses.dataclass(frozen=True)
-class Seat:
+class IndexClaim:
     """The latest holder of a node index. `place` is a hash of its host and workdir."""
 
     node: Node

@@ -18,7 +18,6 @@ from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.peers import messages, opening, options, outliers
 from jaxdec.peers.averaging import Averaging
 from jaxdec.peers.blocks import Blocks
-from jaxdec.peers.company import Company
 from jaxdec.peers.donating import Donor, StateMessageLayout
 from jaxdec.peers.ending import Ending
 from jaxdec.peers.exact_averaging import ExactAveraging
@@ -26,6 +25,7 @@ from jaxdec.peers.gossip_averaging import GossipAveraging
 from jaxdec.peers.joining import Joiner, Own, digest_of
 from jaxdec.peers.learner import Arrays, Learner, Observer
 from jaxdec.peers.member import Member, Needs
+from jaxdec.peers.member_watcher import MemberWatcher
 from jaxdec.peers.messages import Header
 from jaxdec.peers.messenger import POLL_SECONDS, Messenger
 from jaxdec.peers.peer import Peer
@@ -127,7 +127,7 @@ class PeerLoop:
         self._averaging.on_applied = self._donate
         self._ending = Ending(messenger, learner, observer, self._averaging, self._sizes)
         self._blocks = Blocks(peer, plan, 0, self.account)
-        self._company = Company(messenger, plan, examples)
+        self._member_watcher = MemberWatcher(messenger, plan, examples)
 
         self._round = _CurrentRound(number=0, first_step=0, opened_at=0, entered=peer.now())
         self._position = step  # The run's step, as far as this peer knows.
@@ -408,7 +408,7 @@ class PeerLoop:
         elif record.round > 1:
             self._averaging.start(record, self.taken, self._patience)
         self._report()
-        self._company.notice(record)
+        self._member_watcher.notice(record)
         self._follow_history(record)
         if not record.is_last:
             self._reach()
@@ -433,7 +433,7 @@ class PeerLoop:
         if self._averaging.holds_up(taken) and not self._stops:
             return False
         if self.phase == "behind":
-            self._check_company()
+            self._check_members()
         elif self._left_in_round > 0 and not self._stops and idle_since is None:
             self._open_early(record)
             return self._train(record)
@@ -538,7 +538,7 @@ class PeerLoop:
         )
         current.opening = self._peer.call(Member.open, request)
 
-    def _check_company(self) -> None:
+    def _check_members(self) -> None:
         """Makes a peer that is behind join again, if nobody is left to catch up with."""
         if self._peer.now() > max(self._asked_at, self._round.entered) + POLL_SECONDS:
             self._asked_at = self._peer.now()
@@ -554,7 +554,7 @@ class PeerLoop:
         self._ending.contribute(record)
         self._messenger.pause()
         if self.phase == "behind":
-            self._check_company()
+            self._check_members()
             return
         opener = self._messenger.result(self._peer.call(Member.lease, record.opener))
         if opener is None or not record.is_followed_by(opener):

@@ -14,7 +14,7 @@ import pytest
 
 from jaxdec.errors import ConfigError, HostsError, PeerTimeoutError
 from jaxdec.peers import certificates, invitation, messages, transfers
-from jaxdec.peers.member import Member, Revival
+from jaxdec.peers.member import GenerationStart, Member
 from jaxdec.peers.messages import Header
 from jaxdec.peers.messenger import LeavingError
 from jaxdec.peers.options import Options
@@ -153,7 +153,7 @@ def test_a_large_message_arrives_intact(hub, listen, route):
 
 def test_a_peer_that_joins_again_does_not_keep_a_joiner_waiting(hub):
     with Peer(hub.options()) as server, Peer(hub.options()) as client:
-        client.result(client.call(Member.revive, Revival(None, steps=9, step=0, block=0)))
+        client.result(client.call(Member.revive, GenerationStart(None, steps=9, step=0, block=0)))
         server.result(server.call(Member.report, phase="joining"))
         fetch = client.call(Member.copy_state, Order(server.id, 1, size=64), client.new_file())
         assert client.result(fetch) == "it no longer has it"
@@ -162,7 +162,9 @@ def test_a_peer_that_joins_again_does_not_keep_a_joiner_waiting(hub):
 def test_of_two_checkpoints_of_one_step_the_later_is_the_newest(hub):
     """A peer that leaves saves again, perhaps with only an outer step since its last checkpoint."""
     with Peer(hub.options()) as peer:
-        record = peer.result(peer.call(Member.revive, Revival(None, steps=9, step=0, block=0)))
+        record = peer.result(
+            peer.call(Member.revive, GenerationStart(None, steps=9, step=0, block=0))
+        )
         peer.result(peer.call(Member.report, generation=record.generation))
         for number in range(12):
             specs = messages.write(path := peer.new_file(), Header(number), [np.zeros(1)])

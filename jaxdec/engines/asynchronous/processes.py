@@ -3,7 +3,7 @@
 The lowest surviving rank is the leader. It counts gradients, writes the logs, and decides when to
 copy every worker's model for a checkpoint or an evaluation. For work that involves all processes,
 the leader sends a command, which each process executes on its main thread. Meanwhile, each process
-keeps computing gradients and communicating on other threads, up to the limit of the `Agenda`.
+keeps computing gradients and communicating on other threads, up to a `ReportSchedule`'s limit.
 """
 
 import contextlib
@@ -127,7 +127,7 @@ class _WorkerProcess:
         self._warnings: queue.SimpleQueue[str] = queue.SimpleQueue()  # Printed by the leader.
         first = self._reporter.progress.gradients
         self._counts = Counts(rank, settings.steps * settings.nodes, first)
-        self._counts.allow(self._reporter.agenda.limit)
+        self._counts.allow(self._reporter.schedule.limit)
         # Without a worker that has its own data, the run would optimize another objective.
         self._needs_all = not (self._reporter.progress.rotates or settings.elastic)
         follows_loss = logged_loss.is_followed(run.program)
@@ -227,7 +227,7 @@ class _WorkerProcess:
                         self._counts.merge([(record.worker, record.number + 1)])
                     case ["counts", known]:
                         self._counts.merge(enumerate(known))
-            limit = self._reporter.agenda.limit
+            limit = self._reporter.schedule.limit
             if self._is_leader and self._announced_limit < limit <= self._counts.applied:
                 self._announced_limit = limit
                 self._transport.post_to_peers(_PROGRESS, ["counts", self._counts.known])
@@ -283,8 +283,8 @@ class _WorkerProcess:
             self._counts.close()
             self._transport.post_to_peers(_CHANNEL, ["stop"])
         else:
-            self._counts.allow(reporter.agenda.limit)
-            self._transport.post_to_peers(_CHANNEL, ["reported", reporter.agenda.reported])
+            self._counts.allow(reporter.schedule.limit)
+            self._transport.post_to_peers(_CHANNEL, ["reported", reporter.schedule.reported])
 
     def _finish(self) -> None:
         """Stops all workers, and waits until the final models have been saved and evaluated."""
@@ -404,8 +404,8 @@ class _WorkerProcess:
         for _, message in iter(lambda: self._transport.take(_CHANNEL), None):
             match message:
                 case ["reported", step]:
-                    self._reporter.agenda.note_report(step)
-                    self._counts.allow(self._reporter.agenda.limit)
+                    self._reporter.schedule.note_report(step)
+                    self._counts.allow(self._reporter.schedule.limit)
                 case ["loss", loss]:
                     self._follow_loss(loss)
                 case ["warning", text]:

@@ -13,11 +13,11 @@ import numpy as np
 from jaxdec.config import serialization
 from jaxdec.engines import node
 from jaxdec.engines.asynchronous import build, shared_data
-from jaxdec.engines.asynchronous.agenda import Agenda
 from jaxdec.engines.asynchronous.averaging_rate import AveragingRate
 from jaxdec.engines.asynchronous.group import Group
 from jaxdec.engines.asynchronous.host_state import Threads
 from jaxdec.engines.asynchronous.replica import KINDS, Cut, Events
+from jaxdec.engines.asynchronous.report_schedule import ReportSchedule
 from jaxdec.engines.asynchronous.trace import Mark, Trace, TraceWriter, digest
 from jaxdec.engines.asynchronous.worker import Counter, Cuts, GradientRecord
 from jaxdec.errors import TrainingInterruptedError
@@ -44,7 +44,7 @@ class AsyncReporter(Reporter):
     Attributes:
       records: The queue to which workers append the metrics of each gradient that they apply.
       progress: The counts of gradients and exchanges so far.
-      agenda: The reports that are yet to be made.
+      schedule: The reports that are yet to be made.
       logged: How many of each worker's events have reached this reporter.
       untraced: The lost workers whose events could not be recovered.
       stopped_at: The step at which a callback has ended the run, or None.
@@ -55,7 +55,7 @@ class AsyncReporter(Reporter):
         self._settings, self._n, self._group = self._run.settings, self._run.settings.nodes, group
         self.records: collections.deque[GradientRecord] = collections.deque()
         self.cuts, self._start = cuts, self.step
-        self.agenda = Agenda(self._settings, self.step, self._owes_evaluation())
+        self.schedule = ReportSchedule(self._settings, self.step, self._owes_evaluation())
         self.progress = GradientCounts(self._n, self.step, context.window)
         self.progress.rotates = shared_data.rotates(self._run.data, context.window)
         self._watches_shares = not self.progress.rotates
@@ -121,7 +121,9 @@ class AsyncReporter(Reporter):
         while self.records:
             self._account_for(self.records.popleft())
         step = self._step_of(tickets.applied)
-        is_due = self.agenda.evaluates(step) or self.agenda.saves(step) or self._is_overdue(step)
+        is_due = (
+            self.schedule.evaluates(step) or self.schedule.saves(step) or self._is_overdue(step)
+        )
         return step < self._settings.steps and (is_due or self.failures.needs_state)
 
     def _step_of(self, gradients: int) -> int:
@@ -130,7 +132,7 @@ class AsyncReporter(Reporter):
         MPI workers learn of each other's gradients with a delay, and may overrun their limit by
         these. They then count for the next report, so that none is skipped.
         """
-        return min(gradients // self._n, self.agenda.last_step)
+        return min(gradients // self._n, self.schedule.last_step)
 
     def _is_overdue(self, step: int) -> bool:
         return step > self.saved and self.timer.is_due
@@ -230,11 +232,11 @@ class AsyncReporter(Reporter):
             return
         self._log_until(step)
         self.failures.conclude(self._damage(parts), step)
-        if self.agenda.saves(step) or saves or self._is_overdue(step):
+        if self.schedule.saves(step) or saves or self._is_overdue(step):
             self._save(parts, step)
-        if self.agenda.evaluates(step):
+        if self.schedule.evaluates(step):
             self._evaluate(parts, step)
-        self.agenda.note_report(step)
+        self.schedule.note_report(step)
         if step >= _SETTLED_STEPS:
             self._check_shares()
 

@@ -78,13 +78,13 @@ def train(context: RunContext) -> dict[str, Any]:
     for worker in workers:
         worker.rejoin = Rejoining(worker.number, group, replicas, warn)
     tickets = Tickets(settings.steps * settings.nodes, first=sum(first))
-    tickets.allow(reporter.agenda.limit)
+    tickets.allow(reporter.schedule.limit)
 
     def watch() -> None:
         reporter.watch(tickets)
         if context.terminated.is_set() or reporter.stopped_at is not None:
             tickets.close()
-        tickets.allow(reporter.agenda.limit)
+        tickets.allow(reporter.schedule.limit)
 
     try:
         runner.run(workers, tickets, watch)

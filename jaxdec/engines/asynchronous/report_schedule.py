@@ -5,7 +5,7 @@ import math
 from jaxdec.config.settings import Settings
 
 
-class Agenda:
+class ReportSchedule:
     """Tells which reports are due, and how far the workers may go before these are made.
 
     Workers do not stop for a report, so it is made at a multiple of its interval or somewhat later.
@@ -23,11 +23,11 @@ class Agenda:
     >>> from jaxdec.config.settings import resolve
     >>> config = default_config()
     >>> config.steps, config.eval_every, config.checkpoint_every = 70, 20, 50
-    >>> agenda = Agenda(resolve(config), 0)
-    >>> agenda.evaluates(22), agenda.saves(22), agenda.last_step
+    >>> schedule = ReportSchedule(resolve(config), 0)
+    >>> schedule.evaluates(22), schedule.saves(22), schedule.last_step
     (True, False, 39)
-    >>> agenda.note_report(41)
-    >>> agenda.last_step
+    >>> schedule.note_report(41)
+    >>> schedule.last_step
     69
     """
 

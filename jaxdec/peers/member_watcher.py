@@ -11,7 +11,7 @@ from jaxdec.peers.records import PeerLease, RunState
 SHOWN = 8  # The most peers that a message lists.
 
 
-class Company:
+class MemberWatcher:
     """Watches the records of a run for news about its members. `examples` is as in `PeerLease`."""
 
     def __init__(self, messenger: Messenger, plan: Plan, examples: int):
