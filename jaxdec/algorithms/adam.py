@@ -1,13 +1,17 @@
 """Decentralized AdamW, and a variant that updates its stored moments only every few steps."""
 
+from typing import Any
+
+import jax
 import optax
 
 from jaxdec.algorithms import blocks, scaling
 from jaxdec.algorithms.accumulated import AccumulatedAdamState as AccumulatedAdamState
 from jaxdec.algorithms.accumulated import scale_by_accumulated_adam
 from jaxdec.algorithms.blocks import Decay
-from jaxdec.algorithms.decentralize import decentralize
+from jaxdec.algorithms.rounds import round_of
 from jaxdec.gossip import Gossip
+from jaxdec.gossip.buffers import Mixer
 
 
 def decentralized_adamw(
@@ -146,11 +150,48 @@ def _adamw(
     l2: float,
     gossip_momentum: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
+    """Creates decentralized AdamW with the moments of `direction`, which maps G to u."""
     blocks.check_not_negative(weight_decay=weight_decay, l2=l2)
-    inner = optax.chain(
-        direction,
-        optax.add_decayed_weights(weight_decay, blocks.decay_mask(decay)),
-        optax.scale_by_learning_rate(learning_rate),
-    )
-    core = decentralize(inner, gossip, order, gossip_momentum=gossip_momentum)
+    blocks.check_order(order, gossip_momentum)
+    add_decay = optax.add_decayed_weights(weight_decay, blocks.decay_mask(decay))
+    scale_by_rate = optax.scale_by_learning_rate(learning_rate)
+    mixer = Mixer(gossip, gossip_momentum)
+
+    def init_fn(params: optax.Params) -> optax.OptState:
+        # This is the state of `optax.adamw`, with the buffers of gossip around it if it has any.
+        state = direction.init(params), add_decay.init(params), scale_by_rate.init(params)
+        return mixer.wrap(state, mixer.init(params))
+
+    def update_fn(
+        updates: optax.Updates,
+        state: optax.OptState,
+        params: optax.Params | None = None,
+        *,
+        phase: int | jax.Array | None = None,
+        key: jax.Array | None = None,
+        **extra: Any,
+    ) -> tuple[optax.Updates, optax.OptState]:
+        del extra
+        blocks.need_params("adamw", params)
+        (moments, decay_state, rate_state), buffers = mixer.unwrap(state)
+        phase = round_of(gossip, phase, moments)
+
+        if order == "awc":  # X ← W X
+            delta, buffers = mixer.mix(params, buffers, phase, key, after=updates)
+            params = optax.apply_updates(params, delta)
+            updates = blocks.gradient_barrier(updates)
+
+        # m ← β₁ m + (1 − β₁) G;  v ← β₂ v + (1 − β₂) G²;  u = m̂ / (√v̂ + ε)
+        u, moments = direction.update(updates, moments, params)
+        # X ← X − γ (u + λ X)
+        u, decay_state = add_decay.update(u, decay_state, params)
+        step, rate_state = scale_by_rate.update(u, rate_state)
+
+        if order == "atc":  # X ← W X
+            sent = blocks.model_to_send(params, step, gossip)
+            delta, buffers = mixer.mix(sent, buffers, phase, key, after=updates)
+
+        return blocks.add(delta, step), mixer.wrap((moments, decay_state, rate_state), buffers)
+
+    core = optax.GradientTransformationExtraArgs(init_fn, update_fn)
     return blocks.with_clipping_and_l2(core, l2, clip_norm, decay)

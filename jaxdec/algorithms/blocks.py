@@ -17,11 +17,16 @@ Order = Literal["awc", "atc"]
 inside_delay = jax.make_user_context(False)  # Set while `delayed_allreduce` calls the inner `init`.
 
 
-def check_order(order: Order) -> None:
-    """Raises ValueError unless `order` is "awc" or "atc".
+def check_order(order: Order, gossip_momentum: float | None = None) -> None:
+    """Raises ValueError unless `order` is "awc", or "atc" without a momentum on gossip.
 
     These stand for "adapt while communicating" and "adapt, then combine".
     """
+    if gossip_momentum is not None and order == "atc":
+        raise ValueError(
+            f"gossip_momentum={gossip_momentum} cannot be combined with order='atc'; use "
+            "order='awc', or set it to None"
+        )
     if order not in ("awc", "atc"):
         raise ValueError(
             f'order={order!r} is unknown; use "awc" or "atc" '
@@ -118,16 +123,35 @@ def transform_from_step(
     ) -> tuple[optax.Updates, SteppedState]:
         del extra
         need_params(name, params)
-        if phase is None or (
-            not gossip.explicit_phase and stack_inspection.completed_steps() is not None
-        ):
-            phase = common_step(gossip, state.steps)
-        updates = jax.tree.map(lambda g, x: jnp.asarray(g, jnp.result_type(x)), updates, params)
-        rate = learning_rate(state.steps) if callable(learning_rate) else learning_rate
+        phase = phase_of(gossip, phase, state.steps)
+        updates = cast_like(updates, params)
+        rate = rate_at(learning_rate, state.steps)
         updates, inner = step_fn(updates, state.inner, params, rate, phase, key)
         return updates, SteppedState(optax.safe_increment(state.steps), inner)
 
     return optax.GradientTransformationExtraArgs(init, update)
+
+
+def phase_of(gossip: Gossip, phase: int | jax.Array | None, count: jax.Array) -> int | jax.Array:
+    """Returns the step number that selects the mixing matrix, given a node's `count` of updates.
+
+    That is the caller's `phase`, unless there is none or `optax.MultiSteps` discards updates.
+    """
+    if phase is None or (
+        not gossip.explicit_phase and stack_inspection.completed_steps() is not None
+    ):
+        return common_step(gossip, count)
+    return phase
+
+
+def rate_at(learning_rate: optax.ScalarOrSchedule, count: jax.Array) -> Any:
+    """Returns the learning rate after `count` updates."""
+    return learning_rate(count) if callable(learning_rate) else learning_rate
+
+
+def cast_like(gradients: PyTree, params: PyTree) -> PyTree:
+    """Returns the gradients in the dtypes of the parameters."""
+    return jax.tree.map(lambda g, x: jnp.asarray(g, jnp.result_type(x)), gradients, params)
 
 
 def common_step(gossip: Gossip, count: jax.Array) -> int | jax.Array:
@@ -150,15 +174,33 @@ def keep_overflow(update: Callable[..., Any], gossip: Gossip) -> Callable[..., A
     """
 
     def guarded(gradients: PyTree, *args: Any, **kwargs: Any) -> tuple[optax.Updates, Any]:
-        updates, state = update(
-            finite_or(gradients, optax.tree.zeros_like(gradients)), *args, **kwargs
-        )
-        marked = jax.tree.map(
-            lambda g, u: jnp.where(jnp.isfinite(g), u, jnp.nan), gradients, updates
-        )
-        return marked, state
+        updates, state = update(without_overflow(gradients, gossip), *args, **kwargs)
+        return mark_overflow(updates, gradients, gossip), state
 
     return guarded if gossip.safeguards else update
+
+
+def without_overflow(gradients: PyTree, gossip: Gossip) -> PyTree:
+    """Replaces entries that are not finite by zero, if `gossip` has safeguards."""
+    if not gossip.safeguards:
+        return gradients
+    return finite_or(gradients, optax.tree.zeros_like(gradients))
+
+
+def mark_overflow(updates: PyTree, gradients: PyTree, gossip: Gossip) -> PyTree:
+    """Puts NaN into the updates where `without_overflow` has replaced the gradients."""
+    if not gossip.safeguards:
+        return updates
+    return jax.tree.map(lambda g, u: jnp.where(jnp.isfinite(g), u, jnp.nan), gradients, updates)
+
+
+def model_to_send(params: PyTree, updates: PyTree, gossip: Gossip) -> PyTree:
+    """Returns the updated parameters. With safeguards, entries that would not be finite stay.
+
+    The overflow remains in `updates`, which the caller may discard.
+    """
+    updated = optax.apply_updates(params, updates)
+    return finite_or(updated, params) if gossip.safeguards else updated
 
 
 def finite_or(tree: PyTree, fallback: PyTree) -> PyTree:

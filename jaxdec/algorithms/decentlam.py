@@ -12,7 +12,7 @@ import optax
 
 from jaxdec.algorithms import blocks, linear, stability
 from jaxdec.gossip import Gossip
-from jaxdec.gossip.buffers import Buffers, Mixer
+from jaxdec.gossip.buffers import Mixer
 
 
 class DecentlamState(NamedTuple):
@@ -99,46 +99,50 @@ def decentlam(
     mixer = Mixer(gossip)
     state_type = RescaledState if rescale_momentum else DecentlamState
 
-    def step_fn(
-        updates: optax.Updates,
-        inner: tuple[DecentlamState | RescaledState, Buffers],
-        params: optax.Params,
-        rate: float | jax.Array,
-        phase: int | jax.Array,
-        key: jax.Array | None,
-    ) -> tuple[optax.Updates, tuple[DecentlamState | RescaledState, Buffers]]:
-        (velocity,), buffers = inner
-        step = blocks.scale(-rate, blocks.gradient_barrier(updates) if order == "awc" else updates)
-        sent = optax.apply_updates(params, step) if order == "atc" else params
-        delta, buffers = mixer.mix(sent, buffers, phase, key, after=updates)
-        step = blocks.add(step, delta)
-        # `step` is now the DSGD update. Apply heavy-ball momentum to it.
-        if rescale_momentum:
-            step = jax.tree.map(lambda x: _per_rate(x, rate), step)
-        velocity = blocks.subtract(blocks.scale(momentum, velocity), step)
-        moved = blocks.scale(-1.0, velocity)
-        if nesterov:
-            moved = blocks.subtract(step, blocks.scale(momentum, velocity))
-        if rescale_momentum:
-            moved = blocks.scale(rate, moved)
-        return moved, (state_type(velocity), buffers)
-
-    def first(params: optax.Params) -> DecentlamState | RescaledState:
-        return state_type(optax.tree.zeros_like(params))
-
-    stepped = blocks.transform_from_step("decentlam", first, step_fn, learning_rate, gossip=gossip)
-
     def init_fn(params: optax.Params) -> optax.OptState:
-        return mixer.wrap(stepped.init(params), mixer.init(params))
+        steps, velocity = jnp.zeros([], jnp.int32), optax.tree.zeros_like(params)
+        return mixer.wrap(blocks.SteppedState(steps, state_type(velocity)), mixer.init(params))
 
     def update_fn(
-        updates: optax.Updates, state: Any, params: optax.Params | None = None, **extra: Any
+        updates: optax.Updates,
+        state: optax.OptState,
+        params: optax.Params | None = None,
+        *,
+        phase: int | jax.Array | None = None,
+        key: jax.Array | None = None,
+        **extra: Any,
     ) -> tuple[optax.Updates, optax.OptState]:
-        (steps, own), buffers = mixer.unwrap(state)
-        state = blocks.SteppedState(steps, (own, buffers))
-        updates, state = stepped.update(updates, state, params, **extra)
-        own, buffers = state.inner
-        return updates, mixer.wrap(state._replace(inner=own), buffers)
+        del extra
+        blocks.need_params("decentlam", params)
+        (steps, (velocity,)), buffers = mixer.unwrap(state)
+        phase = blocks.phase_of(gossip, phase, steps)
+        updates = blocks.cast_like(updates, params)
+        rate = blocks.rate_at(learning_rate, steps)
+        grads = blocks.without_overflow(updates, gossip)
+
+        # `step` becomes −d, the update of DSGD. The mixer returns W x − x for the x that is sent.
+        if order == "atc":  # −d = W (X − γ G) − X
+            step = blocks.scale(-rate, grads)
+            sent = optax.apply_updates(params, step)
+        else:  # −d = W X − γ G − X
+            step = blocks.scale(-rate, blocks.gradient_barrier(grads))
+            sent = params
+        delta, buffers = mixer.mix(sent, buffers, phase, key, after=grads)
+        step = blocks.add(step, delta)
+        if rescale_momentum:  # d/γ takes the place of d, and m that of v.
+            step = jax.tree.map(lambda x: _per_rate(x, rate), step)
+
+        velocity = blocks.subtract(blocks.scale(momentum, velocity), step)  # v ← β v + d
+        if nesterov:  # X ← X − (β v + d)
+            change = blocks.subtract(step, blocks.scale(momentum, velocity))
+        else:  # X ← X − v
+            change = blocks.scale(-1.0, velocity)
+        if rescale_momentum:  # X ← X − γ m
+            change = blocks.scale(rate, change)
+
+        change = blocks.mark_overflow(change, updates, gossip)
+        state = blocks.SteppedState(optax.safe_increment(steps), state_type(velocity))
+        return change, mixer.wrap(state, buffers)
 
     core = optax.GradientTransformationExtraArgs(init_fn, update_fn)
     if lars:

@@ -69,11 +69,7 @@ def decentralize(
       >>> jax.vmap(step, axis_name="node")(jnp.array([1.0, 3.0]))
       Array([ 1., -1.], dtype=float32)
     """
-    if gossip_momentum is not None and order == "atc":
-        raise ValueError(
-            f"gossip_momentum={gossip_momentum} cannot be combined with order='atc'; use "
-            "order='awc', or set it to None"
-        )
+    blocks.check_order(order, gossip_momentum)
     return decentralize_with_mixer(inner, Mixer(gossip, gossip_momentum), order)
 
 
@@ -81,7 +77,6 @@ def decentralize_with_mixer(
     inner: optax.GradientTransformation, mixer: Mixer, order: blocks.Order
 ) -> optax.GradientTransformationExtraArgs:
     """Implements `decentralize`, with a mixer for the parameters."""
-    blocks.check_order(order)
     gossip, inner_ = mixer.gossip, optax.with_extra_args_support(inner)
 
     def init_fn(params: optax.Params) -> optax.OptState:
@@ -117,9 +112,8 @@ def decentralize_with_mixer(
         else:
             grads = updates
             updates, new_state = inner_.update(grads, state, params, **extra)
-            sent = optax.apply_updates(params, updates)
-            if gossip.safeguards:  # An overflow stays in `updates`, which the caller may discard.
-                sent = blocks.finite_or(sent, params)
+            sent = blocks.model_to_send(params, updates, gossip)
+            if gossip.safeguards:
                 new_state = copies.finite_or(new_state, state, param_copies)
             delta, buffers = mixer.mix(sent, buffers, phase, key, after=grads)
             state = copies.mix(gossip, new_state, param_copies, phase, key)
