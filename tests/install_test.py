@@ -28,7 +28,11 @@ def test_an_upper_bound_is_the_newest_tested_version(name):
     listed = sum(project["optional-dependencies"].values(), project["dependencies"])
     (allowed,) = {x.specifier for x in map(Requirement, listed) if x.name == name and not x.extras}
     bounds = {each.operator: Version(each.version) for each in allowed}
-    assert bounds == {">=": min(_pinned(name)), "<=": max(_pinned(name))}
+    newest = max(_pinned(name))
+    upper = {"<=": newest}
+    if name in ("flax", "optax"):  # Their patch releases are allowed.
+        upper = {"<": Version(f"{newest.major}.{newest.minor + 1}")}
+    assert bounds == {">=": min(_pinned(name))} | upper
 
 
 @pytest.mark.parametrize("script", ["find-python", "install-packages", "run"])

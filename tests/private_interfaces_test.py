@@ -4,16 +4,19 @@ import functools
 import inspect
 import pkgutil
 import sys
+import types
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from etils.epath import gpath
 from jax import lax
 from jax._src.cudnn import fused_attention_stablehlo
 from jax._src.interpreters import mlir, pxla
 from jax.interpreters import batching
+from ml_collections import FieldReference
 
 import jaxdec
 from jaxdec.gossip import stack_inspection
@@ -194,6 +197,25 @@ def test_schedules_follow_the_run_whatever_their_states_are_called(monkeypatch, 
         rename(type(each))
     update, _ = tx.update(1.0, schedules.at_step(state, jnp.int32(5), jnp.int32(0)), 1.0)
     assert update == (1 + 0.5) * 0.5 * 0.5
+
+
+def test_a_field_reference_keeps_its_value_and_its_operations_apart():
+    """`config/warmup.py` depends on all of this."""
+    plus = types.SimpleNamespace(fn=lambda x, y: x + y, args=[FieldReference(2)])
+    field = FieldReference(1, op=plus)
+    assert (field.get(), field._value, field._ops) == (3, 1, [plus])
+    assert (field * 2)._value is field
+    field.set(5)
+    assert (field.get(), field._ops) == (5, [])
+
+
+def test_etils_reads_its_variable_again_once_its_cache_is_cleared(monkeypatch, request):
+    request.addfinalizer(gpath._is_tf_installed.cache_clear)
+    monkeypatch.setattr(gpath.importlib.util, "find_spec", lambda name: name)
+    for value in "10":
+        monkeypatch.setenv("EPATH_USE_TF", value)
+        gpath._is_tf_installed.cache_clear()
+        assert gpath._is_tf_installed() == (value == "1")
 
 
 @pytest.mark.parametrize(

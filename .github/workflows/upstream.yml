@@ -25,7 +25,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - name: Remove the upper bounds, and the constraints of the newest versions
-        run: sed -i -E 's/,<=[0-9.]+"/"/' pyproject.toml && rm constraints/newest.txt
+        run: sed -i -E 's/,<=[0-9.]+"/"/; /"(flax|optax)>/s/,<[0-9.]+"/"/' pyproject.toml && rm constraints/newest.txt
       - run: .ci/install-packages
       - run: python .ci/check_install.py
       - run: make EXTRAS=dev,audit-tpu test-all
