@@ -29,11 +29,12 @@ def choose() -> None:
     """Keeps JAX from searching for a TPU if libtpu is installed but the machine has no TPU.
 
     In that case, JAX_PLATFORMS defaults to "cpu" or "cuda,cpu" in this process and its children.
-    Whenever JAX_PLATFORMS is "cpu", this function also tunes the memory allocator (see
+    If JAX will use only CPUs, this function also tunes the memory allocator (see
     `memory.keep_freed`).
     """
-    found = choice(os.environ, pathlib.Path("/dev"), _installed_platforms())
-    if (found or os.environ.get(VARIABLE)) == "cpu":
+    machine = os.environ, pathlib.Path("/dev"), _installed_platforms()
+    found = choice(*machine)
+    if has_only_cpus(*machine):
         memory.keep_freed()
     if found is None:
         return
@@ -62,6 +63,15 @@ def choice(
     if not all("cuda" in name for name in others):
         return None
     return "cuda,cpu" if others and _has(devices, GPUS) else "cpu"
+
+
+def has_only_cpus(
+    environment: Mapping[str, str], devices: pathlib.Path, installed: Collection[str]
+) -> bool:
+    """Returns whether JAX will use no accelerator. The arguments are those of `choice`."""
+    if chosen := choice(environment, devices, installed) or environment.get(VARIABLE):
+        return chosen == "cpu"
+    return not installed or (all("cuda" in x for x in installed) and not _has(devices, GPUS))
 
 
 def host_device() -> "jax.Device":
