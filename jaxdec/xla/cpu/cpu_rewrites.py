@@ -2,7 +2,7 @@
 
 XLA has fast YNNPACK kernels for some layouts and shapes, and uses Eigen at about half their speed
 for the others, which include most of a backward pass. For finite inputs, the rewrites change only
-the order of summation. `experiments/cost` measures their effect.
+the order of summation. `experiments/cost/rewrites.py` measures the effect of each.
 """
 
 import functools
