@@ -32,6 +32,7 @@ from jaxdec.data.text import token_files
 from jaxdec.distributed import engine_table
 from jaxdec.errors import ConfigError
 from jaxdec.gossip.gossip import FEW_BITS
+from jaxdec.models import builders
 from jaxdec.topology import Topology, functions, serialization
 from jaxdec.topology.redraw import Redrawn
 from jaxdec.xla import internals
@@ -295,7 +296,10 @@ def make_model(config: ConfigDict, dataset: data.Dataset, *, abstract: bool = Fa
         return jax.eval_shape(lambda model: model, model) if abstract else model
 
     def initialized(shape: tuple[int, ...] = dataset.input_shape) -> nnx.Module:
-        return models.by_name(name, shape, dataset.classes, rngs=nnx.Rngs(config.seed), **fields)
+        return builders.call(
+            lambda rngs: models.by_name(name, shape, dataset.classes, rngs=rngs, **fields),
+            config.seed,
+        )
 
     def parameter_bytes(shape: tuple[int, ...] = dataset.input_shape) -> int:
         return tree_bytes(nnx.state(nnx.eval_shape(lambda: initialized(shape)), nnx.Param))

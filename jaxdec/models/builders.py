@@ -9,17 +9,22 @@ import inspect
 from collections.abc import Callable, Collection
 from typing import Any
 
+import flax.linen as nn
 import jax
 from flax import nnx
 from jax.extend import core
 
 from jaxdec._typing import PyTree
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, warn
 from jaxdec.models.adapters.base import Use
 from jaxdec.models.adapters.container import ContainerAdapter
 from jaxdec.models.adapters.flax_nnx import NnxAdapter
 from jaxdec.models.pure import Pure, take_apart
 from jaxdec.xla.calls import determinism
+from jaxdec.xla.cpu import cpu_effort
+
+# Placeholders for the parts of a model that are put back after tracing.
+_TRACED, _MODULE = object(), object()
 
 
 def is_builder(model: Any) -> bool:
@@ -32,7 +37,8 @@ def call(builder: Callable[..., Any], seed: int) -> Any:
     """Calls `builder`, and returns the model that it builds.
 
     If `builder` requires an argument `rngs`, it gets `nnx.Rngs(seed)`. If it requires `key`, it
-    gets `jax.random.key(seed)`.
+    gets `jax.random.key(seed)`. Within `cpu_effort.for_initializers`, such a builder is traced. If
+    that fails, this function warns and calls it again.
 
     Raises:
       ConfigError: The builder requires other arguments.
@@ -40,8 +46,8 @@ def call(builder: Callable[..., Any], seed: int) -> Any:
     bound: Any = functools.partial(builder)
     if inspect.isclass(bound.func):  # The metaclass of NNX hides the constructor's signature.
         bound = functools.partial(bound.func.__init__, None, *bound.args, **bound.keywords)
-    makers: dict[str, Callable[[int], Any]] = {"rngs": nnx.Rngs, "key": jax.random.key}
-    arguments = {}
+    makers: dict[str, Callable[[jax.Array], Any]] = {"rngs": nnx.Rngs, "key": lambda key: key}
+    required = []
     for name, parameter in inspect.signature(bound).parameters.items():
         is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         if is_variadic or parameter.default is not parameter.empty:
@@ -51,10 +57,69 @@ def call(builder: Callable[..., Any], seed: int) -> Any:
                 f"model is a function that requires the argument {name!r}; it may only require "
                 "rngs or key, as in lambda rngs: Model(..., rngs=rngs)"
             )
-        arguments[name] = makers[name](seed)
-    # Flax would look for the annotated axes in a mesh. The trainer shards the parameters instead.
-    with nnx.use_eager_sharding(False):
-        return builder(**arguments)
+        required.append(name)
+
+    def build(key: jax.Array) -> Any:
+        # Flax would look for the annotated axes in a mesh. The trainer shards parameters instead.
+        with nnx.use_eager_sharding(False):
+            return builder(**{name: makers[name](key) for name in required})
+
+    key, options = jax.random.key(seed), cpu_effort.initializer_options()
+    if not (required and options):
+        return build(key)
+    try:
+        closed, assemble = _trace(build, key)
+    except Exception as error:
+        reason = f"{type(error).__name__}: {error}".splitlines()[0]
+    else:
+        return assemble(cpu_effort.run_eagerly(closed, options, key))
+    model = build(key)  # This raises any error that tracing did not cause.
+    warn(
+        f"the function that builds the model cannot be traced ({reason}), so it was called again, "
+        "and its initializers compiled more slowly; use only JAX on its random values and keep "
+        "them in the model's own arrays, or pass the built model"
+    )
+    return model
+
+
+def _trace(
+    build: Callable[[jax.Array], Any], key: jax.Array
+) -> tuple[core.ClosedJaxpr, Callable[[list[jax.Array]], Any]]:
+    """Returns a jaxpr for the arrays that depend on `key`, and a function from them to the model.
+
+    All else, such as loading weights, is computed at once. It is an error if a traced array
+    outlives the call, for example in a closure.
+    """
+    found: list[Any] = []
+
+    def random_arrays(key: jax.Array) -> list[jax.Array]:
+        with jax.ensure_compile_time_eval():
+            model = build(key)
+        if isinstance(model, nn.Module) and model.scope is not None:
+            model = model.unbind()  # A scope hides its arrays, and this pair is the same model.
+        parts, outer = jax.tree.flatten(model, _is_nnx)
+        graph, state = nnx.split([x for x in parts if _is_nnx(x)])
+        leaves, inner = jax.tree.flatten((state, [_MODULE if _is_nnx(x) else x for x in parts]))
+        known = [_TRACED if isinstance(x, jax.core.Tracer) else x for x in leaves]
+        found.extend((outer, graph, inner, known))
+        return [x for x in leaves if isinstance(x, jax.core.Tracer)]
+
+    def assemble(arrays: list[jax.Array]) -> Any:
+        outer, graph, inner, known = found
+        state, parts = jax.tree.unflatten(inner, _filled(known, _TRACED, arrays))
+        return jax.tree.unflatten(outer, _filled(parts, _MODULE, nnx.merge(graph, state)))
+
+    with jax.checking_leaks():
+        return jax.make_jaxpr(random_arrays)(key), assemble
+
+
+def _is_nnx(x: Any) -> bool:
+    return isinstance(x, nnx.Pytree | nnx.Variable)
+
+
+def _filled(leaves: list[Any], placeholder: object, values: list[Any]) -> list[Any]:
+    remaining = iter(values)
+    return [next(remaining) if x is placeholder else x for x in leaves]
 
 
 def take_apart_lazily(

@@ -74,7 +74,6 @@ def simulate(
       >>> deviation(jnp.array([1.0, 3.0]))
       Array([-1.,  1.], dtype=float32)
     """
-    cudnn.register_rules()
     disabled = passes.parse(disable_passes)
     return SimulatedFunction(
         f, in_axes, out_axes, donate_argnums, vmapped, compiler_options, disabled
@@ -128,7 +127,7 @@ def on_mesh(
       >>> int(total(shard(jnp.ones(n), mesh))) == n
       True
     """
-    cudnn.register_rules()
+    cudnn.register_rules_on(mesh)
     manual = _manual_axes(mesh)
     spec = functools.partial(_axis_spec, manual=manual)
     in_axes, out_axes = (
@@ -196,7 +195,7 @@ def on_shared_devices(
     """
     disabled = passes.parse(disable_passes)
     at_once = vmapped is not False or "node_by_node" in disabled
-    cudnn.register_rules()
+    cudnn.register_rules_on(mesh)
     f, out_axes = in_place.with_reported_changes(f, in_axes, donate_argnums), (out_axes, in_axes)
 
     def divided(axis: int, x: jax.Array) -> jax.Array:

@@ -4,6 +4,7 @@ The step runs under `vmap`, sharded over the mesh axis "node". It therefore sees
 was written for, which it would not inside a partly manual `shard_map`.
 """
 
+import contextlib
 import functools
 import itertools
 import sys
@@ -98,7 +99,7 @@ class Nodes:
                 f"the compilation cache in {folder} is turned off, because it can make a job of "
                 "several processes hang when it restarts"
             )
-        cudnn.register_rules()
+        cudnn.register_rules_on(mesh)
         self.mesh = mesh
         self.n = topology.n
         self.gossip = stacked.NodesGossip(
@@ -429,6 +430,8 @@ class Step:
         paths, arrays = [p for p, _ in jax.tree.leaves_with_path(state)], jax.tree.leaves(state)
         traced = one_node.trace(state, args)
         found = step_check.read(traced, len(arrays), places)
+        with contextlib.suppress(AttributeError):  # `read` has warned if JAX hides the jaxpr.
+            cudnn.register_rules_for(traced.jaxpr.jaxpr)
         self._gossiped = places or found.gossiped or self._gossiped
         accumulates = any(map(_accumulates, jax.tree.leaves(state, _accumulates)))
         if found.repeated and not accumulates and not self.nodes.gossip.allow_unstable:

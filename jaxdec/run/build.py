@@ -44,6 +44,7 @@ from jaxdec.run.tasks.tracing import make_objective
 from jaxdec.run.tasks.used_columns import columns_read
 from jaxdec.topology import isolated
 from jaxdec.xla.cpu import cpu_effort
+from jaxdec.xla.gpu import cudnn
 
 
 def build(
@@ -111,7 +112,7 @@ def build(
 
     own_fields = reads.OfTask()
     is_plain = "cpu_rewrites" in settings.disable_passes
-    with contextlib.nullcontext() if is_plain else cpu_effort.for_eager_calls():
+    with contextlib.nullcontext() if is_plain else cpu_effort.for_initializers():
         if task is None and builtin is None:
             task = memo.task(_for_devices(config, devices), own_fields.watch)
         task, dataset, parts = _task_and_data(
@@ -585,6 +586,10 @@ def _objective(
     if objective.spans_nodes:
         validate.check_axis_spans_nodes(settings)
     pure = objective.pure
+    if cudnn.is_available():  # Some engines compile the loss without `nodes`.
+        given = pure.params, pure.statistics, pure.frozen, batch, jax.eval_shape(jax.random.key, 0)
+        traced = jax.make_jaxpr(functools.partial(objective, train=True))(*given)
+        cudnn.register_rules_for(traced.jaxpr)
     on_host = not lazy and (settings.is_one_node or jax.default_backend() != "cpu")
     if on_host:  # This frees one model's device memory.
         pure = pure._replace(params=jax.device_get(pure.params))

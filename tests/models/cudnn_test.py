@@ -10,6 +10,7 @@ import pytest
 from flax import nnx
 
 import jaxdec
+from jaxdec.xla.gpu import cudnn as rules
 from tests import ON_GPUS
 from tests.support import cudnn
 from tests.support.combinations import covering
@@ -90,6 +91,7 @@ def test_own_cudnn_attention_trains_like_xla(placement, frozen):
 @pytest.mark.slow
 def test_a_bias_works_with_sharded_heads_outside_shard_map():
     """The host engine compiles a node's step in this way."""
+    rules.register_rules()
     mesh = jaxdec.nodes.make_mesh(1, model=2)
     q = jnp.asarray(DATA["x"].reshape(-1, 4, 2, 8), jnp.bfloat16)
     bias = q[:1, :, :, :4].swapaxes(1, 2)
@@ -122,6 +124,38 @@ def test_nodes_keep_the_shardings_of_an_explicit_mesh():
             return np.asarray(step(state, batch, phase=0)[1])
 
     np.testing.assert_allclose(gradients("cudnn"), gradients("xla"), atol=5e-3)
+
+
+@pytest.mark.parametrize("implementation", ["cudnn", "xla"])
+@pytest.mark.parametrize("lift", ["vmap", "node by node", "mesh", "shared devices", "Nodes"])
+def test_a_step_registers_the_rules_only_if_it_calls_cudnn(lift, implementation, monkeypatch):
+    rules.register_rules()
+    calls = []
+    monkeypatch.setattr(rules, "register_rules", lambda: calls.append(1))
+
+    def step(q):
+        return jax.nn.dot_product_attention(q, q, q, implementation=implementation)
+
+    mesh, q = jaxdec.nodes.make_mesh(1), jnp.ones((1, 2, 4, 2, 8), jnp.bfloat16)
+    if lift == "Nodes":
+        nodes = jaxdec.Nodes(mesh, jaxdec.topology.complete(1))
+        nodes.jit(step).lower(nodes.stack(q[0]), phase=None)
+    elif lift == "node by node":
+        jaxdec.nodes.simulate(step, vmapped=False).is_one_program(q)
+    elif lift == "vmap":
+        jaxdec.nodes.simulate(step, vmapped=True).trace(q)
+    else:
+        lifted = jaxdec.nodes.on_mesh if lift == "mesh" else jaxdec.nodes.on_shared_devices
+        lifted(step, mesh).trace(q)
+    assert bool(calls) == (implementation == "cudnn")
+
+
+@pytest.mark.parametrize("kind", [jax.sharding.AxisType.Explicit, jax.sharding.AxisType.Auto])
+def test_only_an_explicit_mesh_registers_the_rules_before_any_trace(kind, monkeypatch):
+    calls = []
+    monkeypatch.setattr(rules, "register_rules", lambda: calls.append(1))
+    jaxdec.Nodes(jax.make_mesh((1,), ("node",), (kind,)), jaxdec.topology.complete(1))
+    assert bool(calls) == (kind is jax.sharding.AxisType.Explicit)
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ from jax._src.cudnn import fused_attention_stablehlo as fused
 from jax.interpreters import mlir
 
 from jaxdec.models import attention
+from jaxdec.xla.gpu import cudnn
 
 
 def _attend(q, k, v, bias, *, scale, mask_type, variadic_args, sliding_window_length, **_):
@@ -42,6 +43,7 @@ def _backward(*operands, **params):
 def install(monkeypatch, capability=8.0):
     """Makes the CPU look like a GPU to the code that chooses and calls the attention."""
     monkeypatch.setattr(attention, "_cuda_capability", lambda: capability)
+    monkeypatch.setattr(cudnn, "is_available", lambda: True)
     monkeypatch.setattr(fused, "check_compute_capability", lambda x: capability >= float(x))
     monkeypatch.setattr(fused, "check_cudnn_version", lambda: 91000)
     for primitive, kernel in (

@@ -27,6 +27,7 @@ from jaxdec.models.adapters.base import (
 )
 from jaxdec.xla import internals
 from jaxdec.xla.calls import determinism
+from jaxdec.xla.cpu import cpu_effort
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -139,9 +140,12 @@ def initialize(
     init = jax.jit(lambda key, batch: mapped(lambda: variables(key, batch)))
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), like)
     _, (_, *reads_batch) = internals.dce_jaxpr(init.trace(key, shapes).jaxpr.jaxpr)
+    options = cpu_effort.initializer_options()
     if first_batch is not None and any(reads_batch):
-        return init(key, first_batch())
-    return determinism.jit(lambda key: init(key, jax.tree.map(jnp.zeros_like, shapes)))(key)
+        return jax.jit(init, compiler_options=options)(key, first_batch())
+    return determinism.jit(
+        lambda key: init(key, jax.tree.map(jnp.zeros_like, shapes)), compiler_options=options
+    )(key)
 
 
 def split(model: Any, trainable: Any, use: Use | None) -> tuple[LinenAdapter, ModelArrays]:

@@ -24,6 +24,7 @@ from jaxdec.run.evaluation.recalibration import recompute, unread_state
 from jaxdec.run.tasks.objective import REPORTED, WEIGHT, Objective
 from jaxdec.run.tasks.pooling import SUMS, Pooling
 from jaxdec.xla.calls import determinism
+from jaxdec.xla.gpu import cudnn
 
 NodeMetrics = Literal["own", "mean", "none"]
 _Numbered = tuple[PyTree, np.uint32]  # A test batch and its index.
@@ -78,6 +79,7 @@ class Evaluation:
         self._unread_state = functools.partial(unread_state, objective)
         self._model, self._specs, self._frozen_specs = objective.pure, specs, frozen_specs
 
+        @cudnn.with_rules
         def scores(
             params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree, number: jax.Array
         ) -> dict[str, jax.Array]:

@@ -5,16 +5,21 @@ fails to vectorize it. Such kernels take several times as long to compile, and o
 """
 
 import contextlib
+import contextvars
 import os
-import threading
 from collections.abc import Iterator
 from typing import Any
 
 import jax
+from jax.extend import core
 
+from jaxdec._arrays import default_device
+from jaxdec.xla import internals
 from jaxdec.xla.compiler import Options
 
 LEVEL = "xla_backend_optimization_level"
+
+_INITIALIZES = contextvars.ContextVar("initializes", default=False)
 
 
 def options() -> Options:
@@ -25,23 +30,32 @@ def options() -> Options:
 
 
 @contextlib.contextmanager
-def for_eager_calls() -> Iterator[None]:
-    """Applies `options` to this thread's CPU compilations, such as those of Flax's initializers.
-
-    JAX has no setting for this, and XLA reads XLA_FLAGS only once per process.
-    """
-    from jax._src import compiler
-
-    usual, threads = compiler.get_compile_options, {threading.get_ident()}
-
-    def lowered(*args: Any, **kwargs: Any) -> Any:
-        if threading.get_ident() in threads and kwargs["backend"].platform == "cpu":
-            kwargs["env_options_overrides"] = options() | (kwargs["env_options_overrides"] or {})
-        return usual(*args, **kwargs)
-
-    compiler.get_compile_options = lowered
+def for_initializers() -> Iterator[None]:
+    """Turns on `initializer_options` in this thread, within the `with` block."""
+    token = _INITIALIZES.set(True)
     try:
         yield
     finally:
-        threads.clear()  # Another thread may have wrapped `lowered`, and will put it back.
-        compiler.get_compile_options = usual
+        _INITIALIZES.reset(token)
+
+
+def initializer_options() -> Options:
+    """Returns the options for a model's initializers, which a nested `jax.jit` would refuse."""
+    applies = _INITIALIZES.get() and default_device().platform == "cpu"
+    return options() if applies and not internals.is_tracing() else {}
+
+
+def run_eagerly(closed: core.ClosedJaxpr, chosen: Options, *args: Any) -> list[jax.Array]:
+    """Evaluates a jaxpr operation by operation, and compiles its jitted calls with `chosen`.
+
+    One program for all of it would compile equal calls again, and could round differently.
+    """
+
+    def with_options(equation: core.JaxprEqn) -> core.JaxprEqn:
+        if equation.primitive is not core.primitives.jit_p:
+            return equation
+        merged = chosen | dict(equation.params["compiler_options_kvs"])
+        return internals.with_params(equation, compiler_options_kvs=tuple(merged.items()))
+
+    jaxpr = internals.replace_jaxpr(closed.jaxpr, eqns=list(map(with_options, closed.jaxpr.eqns)))
+    return core.jaxpr_as_fun(core.ClosedJaxpr(jaxpr, closed.consts))(*args)

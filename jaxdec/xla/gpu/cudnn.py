@@ -4,6 +4,8 @@ JAX's own rules fail in both places. Its `vmap` rule needs the mapped axis in fr
 on every operand, which frozen parameters or a shared test batch prevent. Its partitioning rule
 fails inside a `shard_map` that leaves some mesh axes to the compiler, and with a bias or a mask
 that is sharded unlike the queries. The rules here use only that examples are independent.
+
+They are registered once a model or a step is found to call a kernel, or for an explicit mesh.
 """
 
 import functools
@@ -12,17 +14,57 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend import core
+from jax.extend import backend, core
 from jax.interpreters import batching, mlir
-from jax.sharding import AxisType, PartitionSpec
+from jax.sharding import AxisType, Mesh, PartitionSpec
 
 from jaxdec import errors
 from jaxdec.xla import internals
+from jaxdec.xla.tracing.jaxpr_edit import evaluate
+from jaxdec.xla.tracing.jaxprs import walk
 
 # The position of the bias among the operands, and of its gradient among the results.
 _BIAS = 3
 # The kernels' CUDA grids have an axis for the examples, which cannot be longer than this.
 _MAX_ROWS = 65_535
+_KERNELS = "dot_product_attention_fwd_wrapper", "dot_product_attention_bwd_wrapper"
+
+
+def is_available() -> bool:
+    """Returns whether this process has a device on which a model could call cuDNN."""
+    return "cuda" in backend.backends()
+
+
+def register_rules_for(jaxpr: core.Jaxpr) -> None:
+    """Calls `register_rules` if the jaxpr has cuDNN's attention."""
+    if any(each.primitive.name in _KERNELS for each in walk(jaxpr.eqns)):
+        register_rules()
+
+
+def register_rules_on(mesh: Mesh) -> None:
+    """Calls `register_rules` for a mesh of GPUs that has explicit axes.
+
+    There, a trace that only looks for the kernels would already need their result types.
+    """
+    if mesh.explicit_axes and (mesh.devices.flat[0].platform == "gpu" or is_available()):
+        register_rules()
+
+
+def with_rules(f: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns a function like `f` that registers the rules, if it needs them, before a `vmap` does.
+
+    Where cuDNN is available, `f` is first traced for one node, and its jaxpr is then evaluated.
+    """
+    if not is_available():
+        return f
+
+    @functools.wraps(f)
+    def traced_first(*args: Any) -> Any:
+        closed, shapes = jax.make_jaxpr(lambda *args: f(*args), return_shape=True)(*args)
+        register_rules_for(closed.jaxpr)
+        return evaluate(closed, shapes, *args)
+
+    return traced_first
 
 
 @functools.cache

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 from jax.extend import core
 from jax.sharding import Mesh
 
+from jaxdec.xla.gpu import cudnn
 from jaxdec.xla.simulation.per_node import AXIS
 from jaxdec.xla.tracing.jaxpr_edit import evaluate
 from jaxdec.xla.tracing.jaxpr_split import SplitFunction, split
@@ -38,6 +39,7 @@ def call(
     n = len(leaves[differs.index(True)])
     of_one = jax.tree.unflatten(structure, map(_type_on_node, leaves, differs))
     closed, shapes = jax.make_jaxpr(f, axis_env=[(AXIS, n)], return_shape=True)(*of_one)
+    cudnn.register_rules_for(closed.jaxpr)
     halves = split(closed, differs, late=True)
     values = _local_stage(halves, leaves, differs, n, mesh, over_nodes)
 

@@ -27,7 +27,7 @@ from jaxdec.xla.calls import determinism, donation, in_place
 from jaxdec.xla.calls.dispatch import PhasedJit, bind_keywords
 from jaxdec.xla.compiled import footprint
 from jaxdec.xla.cpu import cpu_effort, cpu_rewrites, memory
-from jaxdec.xla.gpu import kernel_gradients
+from jaxdec.xla.gpu import cudnn, kernel_gradients
 from jaxdec.xla.simulation.shared_rounds import SharedRounds, TracedRound
 from jaxdec.xla.tracing.jaxpr_edit import evaluate
 from jaxdec.xla.tracing.jaxpr_split import SplitFunction, split
@@ -84,7 +84,8 @@ class SimulatedFunction(PhasedJit):
         )
 
         def lifted(*args: Any, **static: Any) -> Any:
-            of_all = jax.vmap(bind_keywords(f, static, AXIS), in_axes, out_axes, axis_name=AXIS)
+            of_node = cudnn.with_rules(bind_keywords(f, static, AXIS))
+            of_all = jax.vmap(of_node, in_axes, out_axes, axis_name=AXIS)
             platform = default_device().platform
             of_all = kernel_gradients.with_batch_groups(of_all, platform, disable_passes)
             return in_place.join_changes(*of_all(*args))
@@ -136,7 +137,7 @@ class SimulatedFunction(PhasedJit):
         if programs is None:
             return self._rounds
         if jax.default_backend() == "cpu":
-            memory.keep_freed()
+            memory.keep_freed()  # Without it, the step of an LSTM takes half as long again.
         return lambda *args, **_: in_place.join_changes(*programs(jax.tree.leaves(args)))
 
     def _node_executables(
@@ -237,6 +238,7 @@ class _NodeExecutables:
         )
         trace = jax.make_jaxpr(f, axis_env=[(AXIS, nodes)], return_shape=True)
         closed, self._out = trace(*jax.tree.unflatten(structure, one))
+        cudnn.register_rules_for(closed.jaxpr)
         self._known = {} if calls_python(closed.eqns) else compiled
         # Pass constants as arguments, so that rounds with different ones can share an executable.
         self._constants = list(map(jnp.asarray, closed.consts))

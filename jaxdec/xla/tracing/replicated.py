@@ -15,6 +15,7 @@ from jax.api_util import flatten_axes
 from jax.extend import core
 
 from jaxdec._typing import PyTree
+from jaxdec.xla.gpu import cudnn
 from jaxdec.xla.tracing.jaxpr_edit import evaluate
 from jaxdec.xla.tracing.jaxprs import (
     GATHERS,
@@ -44,6 +45,7 @@ def call(
       ValueError: A shared result differs by node, or only some nodes would reach a collective.
     """
     closed, shapes = jax.make_jaxpr(f, return_shape=True)(*args)
+    cudnn.register_rules_for(closed.jaxpr)
     inputs = [Axes(() if axis is None else mesh_axes) for axis in leaf_axes(in_axes, args)]
     outputs = _propagate(closed, inputs, Axes())
     paths = [path for path, _ in jax.tree.leaves_with_path(shapes)]
