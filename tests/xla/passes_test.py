@@ -1,6 +1,7 @@
 """Each optimization leaves results unchanged, can be turned off, and avoids unknown code."""
 
 import functools
+import importlib
 
 import jax
 import jax.numpy as jnp
@@ -29,11 +30,11 @@ X = RNG.normal(size=(512, 128)).astype("f")
 FSDP = dict(lift="mesh", mesh={"model": 2})
 # For each pass, a run that it changes, and the function that applies it.
 RUNS = {
-    "cpu_rewrites": (dict(lift="simulate", vmapped=False), "cpu_rewrites._row_major_product"),
-    "node_by_node": (dict(lift="simulate", vmapped=False), "per_node.split"),
-    "late_gather": (FSDP, "late_gather._with_barriers"),
-    "sequential_products": (FSDP | dict(muon=True), "sequential._chain"),
-    "overlap": (dict(lift="mesh", topology="ring", nodes=4), "overlap._starts"),
+    "cpu_rewrites": (dict(lift="simulate", vmapped=False), "cpu.cpu_rewrites._row_major_product"),
+    "node_by_node": (dict(lift="simulate", vmapped=False), "simulation.per_node.split"),
+    "late_gather": (FSDP, "scheduling.late_gather._with_barriers"),
+    "sequential_products": (FSDP | dict(muon=True), "scheduling.sequential._chain"),
+    "overlap": (dict(lift="mesh", topology="ring", nodes=4), "scheduling.overlap._starts"),
 }
 
 
@@ -62,8 +63,8 @@ def train(muon=False, loss=loss, **fields):
 
 
 def count_calls(monkeypatch, path):
-    module, name = path.split(".")
-    module, calls = getattr(jaxdec.xla, module), []
+    module, name = path.rsplit(".", 1)
+    module, calls = importlib.import_module(f"jaxdec.xla.{module}"), []
     original = getattr(module, name)
     monkeypatch.setattr(module, name, lambda *a, **k: (calls.append(1), original(*a, **k))[1])
     return calls
@@ -91,7 +92,7 @@ def test_fsdp_sees_into_the_new_implementation_of_checkpoint(monkeypatch):
         return loss(weights, x)
 
     expected = train(lift="simulate", loss=scanned)
-    calls = count_calls(monkeypatch, "late_gather.with_bodies")
+    calls = count_calls(monkeypatch, "scheduling.late_gather.with_bodies")
     jax.config.update("jax_remat3", True)
     try:
         np.testing.assert_allclose(train(**FSDP, loss=scanned), expected, atol=1e-6)
