@@ -32,7 +32,7 @@ def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
     if "/" in page.file.src_uri:
         markdown = markdown.replace("](../../README.md", f"](../../{START}")
         return re.sub(r"\]\(((?:\.\./)+)docs/", r"](\1", markdown)
-    return re.sub(r"\]\((\.\./|docs/)", "](", markdown).replace("](README.md)", f"]({START})")
+    return re.sub(r"\]\((\.\./|docs/)", "](", markdown).replace("](README.md", f"]({START}")
 
 
 class Doctests(griffe.Extension):
