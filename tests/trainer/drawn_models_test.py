@@ -229,11 +229,11 @@ def check(case, folder):
     try:
         with jax.set_mesh(mesh) if case.sets_mesh else contextlib.nullcontext():
             if case.restores:
-                early = run(steps=STEPS - 1, workdir=f"{folder}/a").history
+                run(steps=STEPS - 1, workdir=f"{folder}/a")
                 result = run(steps=STEPS, workdir=f"{folder}/b", restore=f"{folder}/a")
                 loaded = jaxdec.load(f"{folder}/b", model).model
             else:
-                early, result = {}, run(steps=STEPS)
+                result = run(steps=STEPS)
     except ConfigError as error:
         is_expected = any(re.fullmatch(f".*{each}.*", str(error)) for each in refusals(case))
         if not is_expected or os.listdir(folder):
@@ -241,9 +241,6 @@ def check(case, folder):
         print("refused:", error)
         return
     assert "set learned_state='shared'" not in refusals(case)
-
-    def logged(name):
-        return np.array([*early.get(name, {}).values(), *result.history[name].values()])
 
     scores = net.scores(result.model, TEST)
     assert_same({name: np.float32(result.summary[f"eval/{name}"]) for name in scores}, scores, case)
@@ -261,7 +258,7 @@ def check(case, folder):
         assert_same(scores, net.scores(plain, TEST), case)
         return
     masks = sorted(scores.keys() - {"loss"})
-    ours = np.array([logged(f"train/{name}_nodes") for name in masks])
+    ours = np.array([list(result.history[f"train/{name}_nodes"].values()) for name in masks])
     for node in range(NODES):
         assert pattern(ours[..., node]) == pattern([[x[name] for x in history] for name in masks])
     assert not np.isin(ours[..., 0], ours[..., 1]).any()
