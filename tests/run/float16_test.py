@@ -152,18 +152,18 @@ def test_only_a_backward_pass_in_float16_gets_a_scale(predict, is_needed):
 
 
 @pytest.mark.parametrize(
-    ("repeats", "slope", "gradient", "exponent"),
+    ("repeats", "slope", "expected", "exponent"),
     [(False, 12, 0, 14), (True, 12, 12, 12), (True, 1e7, np.inf, 15)],
     ids=["zeros", "repeated", "no scale helps"],
 )
-def test_the_gradient_and_the_scale_after_an_overflow(repeats, slope, gradient, exponent):
+def test_the_gradient_and_the_scale_after_an_overflow(repeats, slope, expected, exponent):
     batch = np.float32([slope])
     made = with_loss_scale(
         make_objective({"w": np.ones((), np.float16)}, line, batch), repeats=repeats
     )
     given = made.pure.params, made.initial_statistics, {}, batch, jax.random.key(0)
     (_, grads), statistics, _ = jax.jit(gradient.make_gradient(made))(*given)
-    assert (grads["w"], statistics.scale.exponent) == (gradient, exponent)
+    assert (grads["w"], statistics.scale.exponent) == (expected, exponent)
 
 
 @pytest.mark.parametrize(("name", "repeats"), [("decentlam", False), ("gradient_tracking", True)])
