@@ -1,6 +1,7 @@
 """One of two MPI processes, whose scores and schedules are those of both."""
 
 import sys
+import time
 
 import jaxdec
 
@@ -9,6 +10,9 @@ if __name__ == "__main__":
     import jax.numpy as jnp
     import numpy as np
     import optax
+    from mpi4py import MPI
+
+    from jaxdec.engines.asynchronous.replica import Replica
 
     rows = np.float32([[1, 1, 1, 1], [3, 3, 3, 3]])
     own = jaxdec.each_node(rows.__getitem__)
@@ -40,4 +44,15 @@ if __name__ == "__main__":
     assert first in np.float32(list(result.history["train/loss"].values()))
     for each in (result, result.best):
         np.testing.assert_allclose(each.summary["eval/w"], each.model, rtol=1e-6)
+
+    def delayed(method, seconds):
+        return lambda *args, **kwargs: time.sleep(seconds) or method(*args, **kwargs)
+
+    # An average can make a worker copy its model while logged losses are still on their way.
+    Replica.apply = delayed(Replica.apply, 0.02)
+    Replica.follow = delayed(Replica.follow, 0.5 * MPI.COMM_WORLD.rank)
+    fields = dict(workdir=f"{sys.argv[1]}/late", test=rows.ravel(), callbacks=[lambda _: True])
+    result = fit(0.01, engine="async", steps=10**5, log_every=10, eval_every=40, **fields)
+    late = [optax.tree.get(result.optimizer_state(i), "best_value") for i in (0, 1)]
+    assert late[0] == late[1], late
     print("checked")

@@ -130,7 +130,7 @@ class _WorkerProcess:
         self._counts.allow(self._reporter.schedule.limit)
         # Without a worker that has its own data, the run would optimize another objective.
         self._needs_all = not (self._reporter.progress.rotates or settings.elastic)
-        follows_loss = logged_loss.is_followed(run.program)
+        self._follows_loss = follows_loss = logged_loss.is_followed(run.program)
         update = build.make_update_fn(run.program, donate=True, follows_loss=follows_loss)
         gradient_fn = node.make_gradient_fn(run.program)
         sharding = shardings.worker_shardings(jax.local_devices(), settings.mesh.data)[0]
@@ -331,6 +331,10 @@ class _WorkerProcess:
         entry holds the worker's gradient count, and its events after the first `logged[worker]`.
         The other ranks return an empty dict.
         """
+        if self._follows_loss:
+            # An average can make a worker copy its model before it gets here. All copies must have
+            # seen the same losses, or the learning rates of a resumed run could differ for good.
+            self._world.barrier()
         parts, rank = self._cuts.rest(), self._world.rank
         self._cuts.newest = number
         self._wait_for_worker(lambda: rank in parts and parts[rank].number >= number)
