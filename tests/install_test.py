@@ -35,7 +35,9 @@ def test_an_upper_bound_is_the_newest_tested_version(name):
     assert bounds == {">=": min(_pinned(name))} | upper
 
 
-@pytest.mark.parametrize("script", ["find-python", "install-packages", "run"])
+@pytest.mark.parametrize(
+    "script", ["find-python", "install-packages", "isolated", "run", "with-emulator"]
+)
 def test_ci_scripts_pass_shellcheck(script):
     shellcheck = pathlib.Path(sys.executable).with_name("shellcheck")
     done = subprocess.run([shellcheck, ROOT / ".ci" / script], capture_output=True, text=True)
