@@ -12,7 +12,7 @@ from jaxdec.data.placeholders import OUTLINES, PairsOutline
 from jaxdec.models import resnet, vgg
 from jaxdec.tools import sweep
 from tests import ROOT
-from tests.support import papers, runs, tiny_llama
+from tests.support import gpus, papers, runs, tiny_llama
 
 TEXT = {"model.layers": 1, "model.width": 16, "model.heads": 2}
 MODELS = {
@@ -136,6 +136,8 @@ def test_the_variants_are_found():
 @pytest.mark.gpu("transformer_wmt14:base", long=True)
 @pytest.mark.gpu("imagenet_decentlam:8k", "adpsgd_cifar10", long=True)
 def test_a_recipe_trains_on_synthetic_data(recipe, tmp_path):
+    if gpus.IS_EMULATED and recipe in ("imagenet_decentlam:8k", "adpsgd_cifar10"):
+        pytest.skip("the emulated cuDNN lacks the rsqrt of a fused batch normalization")
     name, *variant = recipe.split(":")
     config = importlib.import_module(f"configs.{name}").get_config(*variant)
     fields = _small(config) | {"data.synthetic": True, "data.data_dir": tmp_path / "absent"}
