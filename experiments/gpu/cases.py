@@ -24,13 +24,17 @@ FEATURES = {
 
 
 class Case(NamedTuple):
-    """A run of a module of this folder, with further config fields."""
+    """A run of a module of this folder, with further config fields.
+
+    It gets `shares` times the memory of its workload.
+    """
 
     part: str
     workload: str
     variant: str
     module: str = "with_jaxdec"
     fields: tuple[str, ...] = ()
+    shares: int = 1
 
     @property
     def name(self) -> str:
@@ -48,6 +52,7 @@ CASES = [
     *(Case("simulated", name, "one_model", fields=ONE_MODEL) for name in SIMULATED),
     *(Case("features", *key, fields=tuple(fields)) for key, (_, fields) in FEATURES.items()),
     Case("sweep", "lenet", "sweep", "time_sweep"),
+    Case("recipes", "llama20m", "recipe", "time_recipe", shares=2),
 ]
 
 

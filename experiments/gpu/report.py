@@ -83,6 +83,7 @@ def tables(results: Results) -> dict[str, str]:
         "machine": _machines(results),
         **found,
         "sweep": _sweep(results),
+        "recipes": _recipe(results.get("llama20m-recipe", {})),
         "kernels": _kernels(results),
     }
 
@@ -110,6 +111,36 @@ def _sweep(results: Results) -> str:
         hourly = 3600 * x["runs"] / x["seconds"]
         row = [str(x["runs"]), str(x["steps"]), f"{x['seconds']:.0f}", f"{hourly:,.0f}"]
     return study.markdown(["runs", "steps of each", "seconds", "runs per hour"], [row])
+
+
+def _recipe(x: Mapping[str, Any]) -> str:
+    def shown(value: float | None, form: str = "{:.0f}") -> str:
+        return MISSING if value is None else form.format(value)
+
+    def listed(losses: Sequence[Sequence[float]]) -> str:
+        return ", ".join(f"{loss:.2f} ({step})" for step, loss in losses) or MISSING
+
+    first, second = x.get("interrupted_s", {}), x.get("resumed_s", {})
+    before = [each for each in x.get("losses", ()) if each[0] <= x["saved"]]
+    after = x.get("losses", [])[len(before) :]
+    rows = {
+        "training tokens in the text": shown(x.get("tokens"), "{:,}"),
+        "`jaxdec data prepare tokens`, s": shown(x.get("prepare_s")),
+        "`jaxdec train` until its first log, s": shown(first.get("first_log")),
+        "from SIGTERM until it has saved and exited, s": shown(first.get("stop"), "{:.1f}"),
+        "the step that it saved": shown(x.get("saved")),
+        "the resumed run until its first log, s": shown(second.get("first_log")),
+        "both runs, s": shown(first["whole"] + second["whole"] if second else None),
+        "a step, ms": _digits(x["step_ms"]) if "step_ms" in x else MISSING,
+        "training loss (step)": listed(
+            [*before[:1], *before[1:][-1:], *after[:1], *after[1:][-1:]]
+        ),
+        "test loss (step)": listed(x.get("test_losses", ())),
+        "`jaxdec export`, s": shown(x.get("export_s")),
+        "exported parameters": shown(x.get("parameters"), "{:,}"),
+        "checks": "failed" if "error" in x else "passed" if x else MISSING,
+    }
+    return study.markdown(["figure", "`llama_20m:8`"], [list(row) for row in rows.items()])
 
 
 def _kernels(results: Results) -> str:

@@ -1,6 +1,6 @@
 """Times jaxdec beside PyTorch on one GPU, and writes results.jsonl and the tables of README.md.
 
-Run: make bench-gpu, or python -m experiments.gpu.run [PART...]   (under ten minutes with 16 cores)
+Run: make bench-gpu, or python -m experiments.gpu.run [PART...]   (a quarter of an hour on 16 cores)
 """
 
 import argparse
@@ -41,9 +41,9 @@ def describe() -> tuple[float, dict[str, Any]]:
 
 def job(case: cases.Case, small: bool, card: float, torch_python: str, scratch: str) -> turns.Job:
     """Returns a case's job. It has its own share of the card, and finds nothing compiled."""
-    gigabytes = workloads.get(case.workload, small).gigabytes
+    gigabytes = case.shares * workloads.get(case.workload, small).gigabytes
     python = torch_python if case.module == "with_torch" else sys.executable
-    arguments = [case.workload] * (case.part != "sweep") + ["small" if small else "full"]
+    arguments = [case.workload] * case.module.startswith("with_") + ["small" if small else "full"]
     command = [python, "-m", f"experiments.gpu.{case.module}", *arguments]
     own = tempfile.mkdtemp(dir=scratch)
     folders = "TMPDIR", "JAX_COMPILATION_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"
@@ -71,7 +71,7 @@ def tables() -> dict[str, str]:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m experiments.gpu.run", description=__doc__)
     parser.add_argument(
-        "parts", nargs="*", help="node, simulated, features, sweep, a workload or a case"
+        "parts", nargs="*", help="node, simulated, features, sweep, recipes, a workload or a case"
     )
     parser.add_argument(
         "--small", action="store_true", help=f"rehearse, and write to {SMALL_FOLDER}"
