@@ -204,6 +204,11 @@ class KeepBest:
             progress.keep_model()
 
 
+def is_built_in(callback: Callback) -> bool:
+    """Returns whether a callback runs none of the user's code."""
+    return type(callback) in (EarlyStopping, KeepBest)
+
+
 def watched(metric: str | None, recorded: Collection[str]) -> str:
     """Returns `metric`, or else the default among the `recorded` metrics.
 

@@ -105,9 +105,9 @@ class DataOrder:
         for each in self._run_data.streams():
             list(each.after(used, used, each.rows))
 
-    def batches(self) -> Iterator[data.Batch]:
-        """Yields the batches of the remaining steps."""
-        step, steps = self._start, self._run_data.settings.steps
+    def batches(self, first: int = 0) -> Iterator[data.Batch]:
+        """Yields the batches of the remaining steps, but of none before `first`."""
+        step, steps = max(first, self._start), self._run_data.settings.steps
         try:
             for span in self._spans(step, steps):
                 drawn = sources.drawn(self._batches, span.start, self._run_data.budget)

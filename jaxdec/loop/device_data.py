@@ -1,4 +1,8 @@
-"""Keeps data that fits on the accelerator, so that the host sends only indices."""
+"""Keeps data that fits on the accelerator, so that the host sends only indices.
+
+The user may change the host's arrays in place. They are therefore copied again after the user's
+callbacks and `scores`, and stay on the host if other code of the user's runs during training.
+"""
 
 import dataclasses
 import functools
@@ -11,20 +15,25 @@ import numpy as np
 from jaxdec import data
 from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
-from jaxdec.data import resident
-from jaxdec.data.indexed import InOrder
+from jaxdec.data import changes, resident
+from jaxdec.data.dataset import in_whole
+from jaxdec.data.indexed import Indexed, InOrder
 from jaxdec.distributed.placement import Placement
+from jaxdec.loop import callbacks
 from jaxdec.run import device_memory
 from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.evaluation.own_tests import OwnTests
 from jaxdec.run.run import Run
 from jaxdec.xla.calls import determinism
+from jaxdec.xla.tracing.jaxprs import calls_python
 
 PASS = "data_on_device"
 MAX_SHARE = 0.5  # Of the memory that a step leaves free. Evaluations need some too.
 
 # Returns the batches for the results of `NodeBatches.draws`.
 Take = Callable[[np.ndarray], data.Batch]
+# Returns a split's arrays on the devices, with the values that they now have on the host.
+Copy = Callable[[], PyTree]
 
 
 class DeviceData:
@@ -32,7 +41,7 @@ class DeviceData:
 
     def __init__(self) -> None:
         # By the devices and the ids of the host's arrays, which holding them keeps unique.
-        self._copies: dict[Hashable, tuple[PyTree, PyTree]] = {}
+        self._copies: dict[Hashable, Copy] = {}
 
     def train(self, run: Run, step_bytes: Callable[[], float]) -> Take | None:
         """Moves a run's training data, unless it must stay on the host.
@@ -42,14 +51,15 @@ class DeviceData:
         program = run.program
         if not _may_move(run) or program.shares or (split := run.data.resident) is None:
             return None
-        if tree_bytes(split.arrays) > run.settings.steps * tree_bytes(program.abstract_batch()):
-            return None  # Sending the run's batches takes less time.
+        if tree_bytes(split.arrays) > _steps_per_copy(run) * tree_bytes(program.abstract_batch()):
+            return None  # Sending the batches takes less time.
         if (arrays := self._copy(run, split, step_bytes)) is None:
             return None
         if program.placement.mesh is None:
-            return functools.partial(_jitted(split.take, None), arrays)
+            take = _jitted(split.take, None)
+            return lambda draws: take(arrays(), draws)
         take = _jitted(split.take, jax.tree.leaves(program.abstract_batch())[0].sharding)
-        return lambda draws: take(arrays, program.placement.put_batch(draws))
+        return lambda draws: take(arrays(), program.placement.put_batch(draws))
 
     def move_tests(self, run: Run, evaluation: Evaluation, step_bytes: Callable[[], float]) -> None:
         """Moves each test set that fits too."""
@@ -71,15 +81,21 @@ class DeviceData:
 
     def _copy(
         self, run: Run, split: resident.Resident, step_bytes: Callable[[], float]
-    ) -> PyTree | None:
+    ) -> Copy | None:
         placement = run.program.placement
         key = placement.mesh or placement.device, *map(id, jax.tree.leaves(split.arrays))
         if key not in self._copies:
             if not _fits(tree_bytes(split.arrays), step_bytes):
                 return None
-            split.check()
-            self._copies[key] = split.arrays, split.join(split.arrays, placement.replicate)
-        return self._copies[key][1]
+
+            @changes.cached
+            def copy() -> PyTree:
+                split.check()
+                return split.join(split.arrays, placement.replicate)
+
+            copy()  # Whether further data fits depends on it.
+            self._copies[key] = copy
+        return self._copies[key]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -87,19 +103,57 @@ class _TestBatches:
     """Batches that the devices make from their `arrays` whenever they are iterated over."""
 
     split: resident.Resident
-    arrays: PyTree
+    arrays: Copy
     indices: list[np.ndarray]
     placement: Placement
 
     def __iter__(self) -> Iterator[data.Batch]:
         for rows in self.indices:
             take = _jitted(self.split.take, self.placement.shared(self.placement.row_specs(rows)))
-            yield take(self.arrays, rows[:, np.newaxis].astype(np.int32))
+            yield take(self.arrays(), rows[:, np.newaxis].astype(np.int32))
 
 
 def _may_move(run: Run) -> bool:
     is_allowed = PASS not in run.settings.disable_passes and jax.process_count() == 1
-    return is_allowed and device_memory.limit() is not None
+    if not is_allowed or device_memory.limit() is None:
+        return False
+    return not (_reads_with_users_code(run) or _loss_calls_python(run))
+
+
+def _reads_with_users_code(run: Run) -> bool:
+    """Returns whether some data comes from an iterator, or from a class of the user's."""
+    own = (x for _, parts in run.data.dataset.own_tests(run.data.own_nodes) for x in parts)
+    splits = (x for x in (*run.data.named_sources().values(), *own) if hasattr(x, "take"))
+    wholes = (in_whole(each, np.zeros(0, int))[0] for each in splits)
+    return bool(run.data.streams()) or any(
+        x.is_on_demand if isinstance(x, Indexed) else not type(x).__module__.startswith("jaxdec.")
+        for x in wholes
+    )
+
+
+def _loss_calls_python(run: Run) -> bool:
+    """Returns whether the user's model or loss has a host callback, such as `io_callback`."""
+    program, model = run.program, run.program.objective.pure
+    if run.settings.model_name is not None:
+        return False
+    if calls_python not in run.shared:
+        forward = jax.make_jaxpr(lambda *arguments: program.objective(*arguments, train=True))
+        parts = run.settings.accumulate
+        microbatch = jax.tree.map(
+            lambda x: jax.ShapeDtypeStruct((len(x) // parts, *x.shape[1:]), x.dtype),
+            program.batches[0],
+        )
+        arrays = model.params, model.statistics, model.frozen, microbatch
+        run.shared[calls_python] = calls_python(
+            forward(*arrays, jax.eval_shape(jax.random.key, 0)).eqns
+        )
+    return run.shared[calls_python]
+
+
+def _steps_per_copy(run: Run) -> int:
+    """Returns how many steps use a copy of the training data before it has to be renewed."""
+    is_kept = all(map(callbacks.is_built_in, run.task.callbacks))
+    return run.settings.steps if is_kept else min(run.settings.steps, run.settings.eval_every)
 
 
 def _fits(size: int, step_bytes: Callable[[], float]) -> bool:

@@ -14,6 +14,7 @@ from jax import lax
 from jaxdec import data
 from jaxdec._arrays import tree_bytes
 from jaxdec.config.settings import Settings
+from jaxdec.data import changes
 from jaxdec.loop.data_order import DataOrder, DataPosition
 from jaxdec.loop.device_data import Take
 from jaxdec.loop.reporter import intervals
@@ -43,7 +44,8 @@ def loader(
     The calls must follow each other from step `start` on. Without a loop, each takes one step.
     With a loop, it keeps the latest batches, so that they can be asked for ahead of time.
     `position` says how much of the data the steps before `start` have used. With `take`, the
-    device makes the batches.
+    device makes the batches. Batches that were read ahead from arrays are dropped if those may have
+    changed since.
     """
     order = DataOrder(run_data, start, position)
 
@@ -53,9 +55,19 @@ def loader(
         return take(loop.padded(draws) if loop else draws)
 
     if take or loop:
-        return functools.lru_cache(1)(on_device if take else order.of_steps)
-    batches = order.batches()
-    return lambda step, count: next(batches)
+        latest = changes.cached(
+            lambda: functools.lru_cache(1)(on_device if take else order.of_steps)
+        )
+        return lambda step, count: latest()(step, count)
+    batches, version = order.batches(), changes.version()
+
+    def read_ahead(step: int, count: int) -> data.Batch:
+        nonlocal batches, version
+        if version is not changes.version() and run_data.resident is not None:
+            batches, version = order.batches(step), changes.version()
+        return next(batches)
+
+    return read_ahead
 
 
 class StepLoop:

@@ -10,6 +10,7 @@ from ml_collections import ConfigDict
 from jaxdec._typing import PyTree
 from jaxdec.config.settings import Settings
 from jaxdec.config.task import Task
+from jaxdec.data import changes
 from jaxdec.run.evaluator import Evaluator
 from jaxdec.run.processes import Processes
 from jaxdec.run.program import Program
@@ -56,7 +57,8 @@ class Run:
     @functools.cached_property
     def evaluator(self) -> Evaluator:
         """Scores the models."""
-        return Evaluator(self.program, self.data, self.task.scores, self.shared)
+        scores = None if self.task.scores is None else changes.noting(self.task.scores)
+        return Evaluator(self.program, self.data, scores, self.shared)
 
     @functools.cached_property
     def traffic(self) -> Traffic:

@@ -157,6 +157,95 @@ def test_a_later_run_sees_arrays_that_were_changed_in_place(copies):
     del kept
 
 
+def table():
+    """Returns a base, and data that views it. A CPU device cannot share arrays of float64."""
+    base = np.column_stack([TRAIN["x"], TRAIN["y"]]).astype(float)
+    return base, {"x": base[:, :8], "y": base[:, 8]}
+
+
+@pytest.mark.slow
+@pytest.mark.gpu("loop")
+@pytest.mark.parametrize(
+    "fields",
+    [{}, dict(passes=[]), dict(passes=[], engine="async", clock={"seconds": 0.1}, topology="ring")],
+    ids=["single", "loop", "tape"],
+)
+def test_a_callbacks_change_takes_effect_in_the_next_step(fields, copies):
+    def run(*off):
+        base, train = table()
+
+        def relabel(progress):
+            base[:, 8] += 100
+
+        options = dict(train=train, test=train, steps=16, eval_every=8, callbacks=[relabel])
+        return fit(**fields | options | {"passes": [*fields.get("passes", SINGLE), *off]})
+
+    expected, found = run(device_data.PASS), run()
+    assert copies() == 2
+    np.testing.assert_array_equal(found.model, expected.model)
+    assert found.history["eval/loss"] == expected.history["eval/loss"]
+    assert found.history["eval/loss"][16] > 1000
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("copies")
+def test_the_nodes_own_test_sets_follow_a_change():
+    base, rows = table()
+
+    def relabel(progress):
+        base[:, 8] = 100
+
+    own = jaxdec.each_node(lambda i: jax.tree.map(lambda x: x[8 * i : 8 * i + 8], rows))
+    history = fit(test=own, eval_every=8, callbacks=[relabel]).history
+    assert history["eval/loss"][8] < 10 < 1000 < history["eval/loss"][9]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("copies")
+def test_the_scores_of_one_run_change_the_data_of_the_next():
+    base, rows = table()
+
+    def scores(model):
+        base[:, 8] += 100
+        return {}
+
+    options = dict(variants={"ring": {"topology": "ring"}}, seeds=2, disable_passes=SINGLE)
+    with jax.default_device(jax.devices()[0]):
+        study = jaxdec.compare(np.zeros(8, "f"), loss, test=rows, scores=scores, **FIELDS | options)
+    first, second = (result.summary["eval/loss"] for result in study.results["ring"])
+    assert first < 10 < 1000 < second
+
+
+class Rows:
+    def __len__(self):
+        return 8
+
+    def __getitem__(self, i):
+        return jax.tree.map(lambda x: x[i], TRAIN)
+
+
+def reporting_loss(w, batch):
+    jax.debug.callback(lambda: None)
+    return loss(w, batch)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fields", "count"),
+    [
+        (dict(callbacks=[jaxdec.KeepBest()], test=TRAIN, eval_every=3), 1),
+        (dict(callbacks=[lambda _: None], eval_every=3), 0),
+        (dict(test=Rows()), 0),
+        (dict(train=iter([jax.tree.map(lambda x: x[:16], TRAIN)] * 9), test=TRAIN), 0),
+        (dict(loss=reporting_loss), 0),
+    ],
+    ids=["built-in callback", "frequent callback", "dataset", "iterator", "host callback"],
+)
+def test_only_the_users_code_keeps_data_on_the_host(fields, count, copies):
+    fit(**fields)
+    assert copies() == count
+
+
 @pytest.mark.slow
 def test_the_runs_of_a_study_share_one_copy(copies):
     def compare(passes):
@@ -173,7 +262,8 @@ def test_the_runs_of_a_study_share_one_copy(copies):
 @pytest.mark.slow
 def test_data_that_leaves_too_little_room_stays_on_the_host(copies):
     train = {name: np.broadcast_to(x[0], (2**21, *x.shape[1:])) for name, x in TRAIN.items()}
-    fit(train=train, steps=2**18, eval_every=1, callbacks=[lambda progress: progress.stop()])
+    stops = jaxdec.EarlyStopping("consensus_distance", patience=1, min_delta=1e9, mode="min")
+    fit(train=train, steps=2**18, eval_every=1, callbacks=[stops])
     assert copies() == 0
 
 

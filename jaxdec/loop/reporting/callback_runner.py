@@ -11,9 +11,10 @@ import numpy as np
 from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.config.task import Lines
+from jaxdec.data import changes
 from jaxdec.distributed.placement import to_host
 from jaxdec.errors import PeerLostError, warn
-from jaxdec.loop.callbacks import Callback, KeepBest, NodeReader, Progress, watched
+from jaxdec.loop.callbacks import Callback, KeepBest, NodeReader, Progress, is_built_in, watched
 from jaxdec.loop.reporting.callback_record import CallbackRecord
 from jaxdec.loop.reporting.metrics import (
     LOGGED,
@@ -150,7 +151,9 @@ class CallbackRunner:
 
     def _call_each(self, progress: Progress) -> None:
         def call(callback: Callback) -> None:
-            if _is_true(callback(progress)):
+            if _is_true(
+                (callback if is_built_in(callback) else changes.noting(callback))(progress)
+            ):
                 progress.stop()
 
         for index, callback in enumerate(self._callbacks):

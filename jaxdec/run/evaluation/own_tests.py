@@ -1,8 +1,9 @@
 """Batches each node's own test set, and summarizes the nodes' metrics on these sets."""
 
+import copy
 import dataclasses
 import math
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -10,7 +11,7 @@ import numpy as np
 
 from jaxdec._arrays import tree_bytes
 from jaxdec._typing import PyTree
-from jaxdec.data import prefetch
+from jaxdec.data import changes, prefetch
 from jaxdec.data.dataset import Examples, in_whole
 from jaxdec.data.indexed import ArraySource, Selections
 from jaxdec.data.normalize import format_shapes
@@ -55,7 +56,7 @@ class OwnTests:
         self._budget, self.coupled, self.joined = budget, coupled, joined
         self._own, self._nodes, self._rows = own, placement.own, rows
         self._placement = dataclasses.replace(placement, batch_axes=())
-        self._kept: list[tuple[PyTree, np.ndarray]] = []
+        self._batches: Callable[[], Iterable[tuple[PyTree, np.ndarray]]] | None = None
         self._sizes = placement.gather_own(np.array([len(each or ()) for each in own]))
         firsts = [each.take(np.zeros(1, int)) for each in own if each]
         if len(shapes := sorted(set(map(format_shapes, firsts)))) > 1:
@@ -68,7 +69,7 @@ class OwnTests:
 
     @property
     def is_in_memory(self) -> bool:
-        """Whether the examples are a user's arrays, which give the same batches every time."""
+        """Whether the examples are a user's arrays, so that their batches can be kept."""
         wholes = (in_whole(each, np.zeros(0, int))[0] for each in self._own if each)
         return all(type(each) is ArraySource for each in wholes)
 
@@ -79,12 +80,15 @@ class OwnTests:
         return len(self._nodes) * rows * tree_bytes(self._filler)
 
     def keep_on_devices(self) -> None:
-        """Makes the batches only once."""
-        self._kept = list(self)
+        """Makes the batches now, and again only if the examples may have changed."""
+        twin = copy.copy(self)  # A reference to `self` would keep the batches until a collection.
+        self._batches = changes.cached(lambda: list(twin))
+        self._batches()
 
     def __iter__(self) -> Iterator[tuple[PyTree, np.ndarray]]:
-        put = self._placement.put_batch
-        return iter(self._kept) if self._kept else ((put(x), n) for x, n in self._on_host())
+        if self._batches:
+            return iter(self._batches())
+        return ((self._placement.put_batch(x), counts) for x, counts in self._on_host())
 
     def _on_host(self) -> Iterator[tuple[PyTree, np.ndarray]]:
         schedule = list(self._schedule())
