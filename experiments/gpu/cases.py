@@ -52,6 +52,7 @@ CASES = [
     *(Case("simulated", name, "one_model", fields=ONE_MODEL) for name in SIMULATED),
     *(Case("features", *key, fields=tuple(fields)) for key, (_, fields) in FEATURES.items()),
     Case("sweep", "lenet", "sweep", "time_sweep"),
+    Case("sweep", "lenet", "torch_sweep", "time_torch_sweep", shares=8),
     Case("recipes", "llama20m", "recipe", "time_recipe", shares=2),
 ]
 

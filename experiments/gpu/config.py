@@ -11,9 +11,6 @@ import jaxdec
 from experiments.cost import usual_jaxdec
 from experiments.gpu import workloads
 
-STEPS_OF_DATA = 8
-SWEEP = [(graph, 0.1 / 3**i) for graph in ("ring", "complete") for i in range(4)]
-
 
 def get_config(variant: str) -> ConfigDict:
     name, _, small = variant.partition(",")
@@ -44,7 +41,7 @@ def build(name: str, workload: workloads.Workload, rngs: nnx.Rngs) -> nnx.Module
 
 def task(config: ConfigDict) -> jaxdec.Task:
     workload = workloads.get(name := config.workload, config.small)
-    train, loss = workloads.examples(name, workload, STEPS_OF_DATA), jaxdec.make_loss()
+    train, loss = workloads.examples(name, workload, workloads.STEPS_OF_DATA), jaxdec.make_loss()
 
     def of_pixels(model: Any, batch: Any, key: jax.Array, train: bool) -> Any:
         return loss(model, batch | {"inputs": batch["inputs"] / 64 - 2}, key, train)
@@ -63,5 +60,5 @@ def task(config: ConfigDict) -> jaxdec.Task:
 
 
 def sweep(add: Callable[..., None]) -> None:
-    for graph, rate in SWEEP:
+    for graph, rate in workloads.SWEEP:
         add(**{"topology.name": graph, "algorithm.learning_rate": rate})

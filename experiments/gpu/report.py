@@ -106,11 +106,16 @@ def _machines(results: Results) -> str:
 
 
 def _sweep(results: Results) -> str:
-    x, row = results.get("lenet-sweep", {}), [MISSING] * 4
-    if "seconds" in x:
-        hourly = 3600 * x["runs"] / x["seconds"]
-        row = [str(x["runs"]), str(x["steps"]), f"{x['seconds']:.0f}", f"{hourly:,.0f}"]
-    return study.markdown(["runs", "steps of each", "seconds", "runs per hour"], [row])
+    def cells(x: Mapping[str, Any]) -> list[str]:
+        if "error" in x or "seconds" not in x:
+            return ["failed" if "error" in x else MISSING, *[MISSING] * 4]
+        counts = x.get("processes", 1), x["runs"], x["steps"]
+        return [*map(str, counts), f"{x['seconds']:.0f}", f"{3600 * x['runs'] / x['seconds']:,.0f}"]
+
+    sides = {"jaxdec": "lenet-sweep", "PyTorch's CUDA graph": "lenet-torch_sweep"}
+    rows = [[title, *cells(results.get(name, {}))] for title, name in sides.items()]
+    header = ["with", "processes", "runs", "steps of each", "seconds", "runs per hour"]
+    return study.markdown(header, rows)
 
 
 def _recipe(x: Mapping[str, Any]) -> str:

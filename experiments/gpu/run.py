@@ -42,7 +42,7 @@ def describe() -> tuple[float, dict[str, Any]]:
 def job(case: cases.Case, small: bool, card: float, torch_python: str, scratch: str) -> turns.Job:
     """Returns a case's job. It has its own share of the card, and finds nothing compiled."""
     gigabytes = case.shares * workloads.get(case.workload, small).gigabytes
-    python = torch_python if case.module == "with_torch" else sys.executable
+    python = torch_python if "torch" in case.module else sys.executable
     arguments = [case.workload] * case.module.startswith("with_") + ["small" if small else "full"]
     command = [python, "-m", f"experiments.gpu.{case.module}", *arguments]
     own = tempfile.mkdtemp(dir=scratch)

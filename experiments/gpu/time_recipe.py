@@ -40,7 +40,7 @@ class Plan(NamedTuple):
 _SMALL_MODEL = {"model.layers": 1, "model.width": 64, "model.heads": 1, "model.mlp": 64}
 _SMALL_RUN = {"nodes": 2, "batch_size": 4, "steps": 60, "log_every": 4, "eval_every": 20}
 PLANS = {
-    "full": Plan(160, 32_000, 200, {"steps": 400, "eval_every": 100}),
+    "full": Plan(100, 32_000, 220, {"steps": 400, "eval_every": 100}),
     "small": Plan(0.2, 320, 20, _SMALL_MODEL | _SMALL_RUN | {"data.context": 32}),
 }
 

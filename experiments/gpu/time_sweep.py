@@ -6,14 +6,12 @@ import sys
 import tempfile
 import time
 
-from experiments.gpu import turns
-
-STEPS = {"full": 500, "small": 2}
+from experiments.gpu import turns, workloads
 
 
 def main(size: str) -> None:
     config = f"{pathlib.Path(__file__).with_name('config.py')}:lenet{',small' * (size == 'small')}"
-    folder, steps = pathlib.Path(tempfile.mkdtemp()), STEPS[size]
+    folder, steps = pathlib.Path(tempfile.mkdtemp()), workloads.SWEEP_STEPS[size]
     flags = f"--config={config}", f"--config.steps={steps}", f"--workdir={folder}"
     with turns.alone():
         began = time.perf_counter()

@@ -21,9 +21,20 @@ STREAMS = 8  # In a CUDA graph, this many nodes may run side by side.
 
 
 class Nodes:
-    """The models of a workload, and their optimizer."""
+    """The models of a workload, and their optimizer.
 
-    def __init__(self, name: str, workload: workloads.Workload, device: str):
+    `graph` is "ring" or "complete", and `rate` is the learning rate of momentum SGD.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        workload: workloads.Workload,
+        device: str,
+        graph: str = "ring",
+        rate: float = 0.01,
+    ):
+        self.is_complete = graph == "complete"
         self.device, self.is_large = device, bool(workload.sizes) or name == "resnet50"
         self.clips = bool(workload.sizes) and name != "wmt"
         with torch.device(device):
@@ -38,7 +49,7 @@ class Nodes:
             options = {"fused": True, "capturable": device == "cuda"}
             self.optimizer = torch.optim.AdamW(self.weights, 1e-4, **options)
         else:
-            self.optimizer = torch.optim.SGD(self.weights, 0.01, momentum=0.9, fused=True)
+            self.optimizer = torch.optim.SGD(self.weights, rate, momentum=0.9, fused=True)
 
     def _weights(self, shift: int) -> list[torch.Tensor]:
         return [
@@ -61,19 +72,27 @@ class Nodes:
             torch.cuda.current_stream().wait_stream(stream)
         self.optimizer.step()
         if len(self.models) > 1:
-            with torch.no_grad():
-                received = functools.reduce(torch._foreach_add, self.neighbours)
-                if len(self.neighbours) == 1:
-                    received = torch._foreach_mul(received, 1)  # The next line changes its inputs.
-                torch._foreach_add_(self.weights, received)
-                torch._foreach_div_(self.weights, 1 + len(self.neighbours))
+            self.gossip()
+
+    @torch.no_grad()
+    def gossip(self) -> None:
+        if self.is_complete:
+            each = [list(model.parameters()) for model in self.models]
+            mean = torch._foreach_div(functools.reduce(torch._foreach_add, each), len(each))
+            torch._foreach_copy_(self.weights, list(mean) * len(each))
+            return
+        received = functools.reduce(torch._foreach_add, self.neighbours)
+        if len(self.neighbours) == 1:
+            received = torch._foreach_mul(received, 1)  # The next line changes its inputs.
+        torch._foreach_add_(self.weights, received)
+        torch._foreach_div_(self.weights, 1 + len(self.neighbours))
 
     def wait(self) -> None:
         if self.device == "cuda":
             torch.cuda.synchronize()
 
     def as_graph(self) -> Callable[[], None]:
-        """Returns a function that replays a step as one CUDA graph."""
+        """Returns a function that replays a step as one CUDA graph, after taking one step."""
         streams, graph = [torch.cuda.Stream() for _ in range(STREAMS)], torch.cuda.CUDAGraph()
         torch.cuda.empty_cache()  # Each stream has its own pool of memory.
         self.step(streams := () if self.is_large else streams)
@@ -104,14 +123,19 @@ def _batch(name: str, workload: workloads.Workload, node: int, device: str) -> d
     return pytree.tree_map(on_device, workloads.examples(name, workload, steps=1))
 
 
-def main(name: str, size: str) -> None:
-    sys.stdout = sys.stderr
+def set_up(size: str) -> str:
+    """Sets PyTorch's options, and returns the device. Only a rehearsal may use the CPU."""
     has_gpu = torch.cuda.is_available()
     if not (has_gpu or size == "small"):
         sys.exit(f"torch {torch.__version__} finds no GPU; install a build for your CUDA driver")
     torch.backends.cudnn.benchmark = True
     torch.set_float32_matmul_precision("high")  # This allows TF32, as JAX does.
-    nodes = Nodes(name, workloads.get(name, size == "small"), "cuda" if has_gpu else "cpu")
+    return "cuda" if has_gpu else "cpu"
+
+
+def main(name: str, size: str) -> None:
+    sys.stdout = sys.stderr
+    nodes = Nodes(name, workloads.get(name, size == "small"), set_up(size))
     nodes.step()
     nodes.wait()
     turns.report(first_step_s=time.perf_counter() - BEGAN, torch=torch.__version__)
@@ -133,7 +157,7 @@ def main(name: str, size: str) -> None:
         parameters=sum(x.numel() for x in nodes.models[0].parameters()),
         **turns.slowest([(x.name, x.device_time / 1e3) for x in on_gpu], steps=1),
     )
-    if has_gpu and len(nodes.models) > 1:
+    if nodes.device == "cuda" and len(nodes.models) > 1:
         replay = nodes.as_graph()
         with turns.alone():
             times = nodes.times(replay)

@@ -7,6 +7,9 @@ import numpy as np
 from experiments.cost.usual_problems import CHARACTERS
 
 SENTENCE = 32  # The tokens of each sentence in a packed row.
+STEPS_OF_DATA = 8
+SWEEP = [(graph, 0.1 / 3**i) for graph in ("ring", "complete") for i in range(4)]
+SWEEP_STEPS = {"full": 500, "small": 2}
 
 
 class Sizes(NamedTuple):

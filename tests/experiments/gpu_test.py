@@ -5,7 +5,8 @@ import textwrap
 
 import pytest
 
-from experiments.gpu import cases, report, run, turns
+from experiments.gpu import cases, corpus, report, run, time_recipe, turns
+from jaxdec.data.text import token_writer
 
 pytestmark = pytest.mark.in_ci
 
@@ -87,9 +88,83 @@ def test_the_tables_divide_by_pytorch_and_mark_what_is_missing():
 
 def test_parts_workloads_and_cases_can_be_chosen():
     chosen = [x.name for x in cases.select(["sweep", "wmt", "lstm-torch"])]
-    assert chosen == ["wmt-torch", "wmt-jaxdec", "lstm-torch", "lenet-sweep"]
+    assert chosen == ["wmt-torch", "wmt-jaxdec", "lstm-torch", "lenet-sweep", "lenet-torch_sweep"]
     with pytest.raises(ValueError, match=r"'nodes' is unknown; name a part \(node, simulated"):
         cases.select(["nodes"])
+
+
+def test_the_tables_show_both_sweeps_and_the_losses_around_the_interruption():
+    times = {"whole": 50, "first_log": 30, "stop": 2}
+    losses = [[10, 9], [20, 6], [30, 5], [40, 4.5], [50, 4.2], [60, 4]]
+    figures = {
+        "lenet-torch_sweep": {"runs": 8, "steps": 500, "seconds": 12, "processes": 4},
+        "llama20m-recipe": {"saved": 31, "interrupted_s": times, "losses": losses, "error": "x"},
+    }
+    setting = {"machine": {"device": "card"}, "small": False}
+    tables = report.tables({name: setting | x for name, x in figures.items()})
+    assert "| jaxdec | – | – | – | – | – |" in tables["sweep"]
+    assert "| PyTorch's CUDA graph | 4 | 8 | 500 | 12 | 2,400 |" in tables["sweep"]
+    assert "| 9.00 (10), 5.00 (30), 4.50 (40), 4.00 (60) |" in tables["recipes"]
+    assert "| `jaxdec export`, s | – |" in tables["recipes"]
+    assert "| checks | failed |" in tables["recipes"]
+
+
+def test_little_text_still_gets_the_whole_vocabulary(tmp_path):
+    texts = [f"x = {i}\n" for i in range(200)]
+    source, tokenizer = (x.partition("=")[2] for x in corpus.write(texts, 1000, tmp_path))
+    assert token_writer.prepare(source, tokenizer, tmp_path / "tokens", "text").vocabulary == 1000
+
+
+def trainer(workdir, handler, then="time.sleep(0.01)"):
+    """Returns a command that logs step 20, and has begun to write the next line."""
+    line = '{"step": 20, "train/loss": 1}\n{"step'
+    program = f"""
+        import os, pathlib, signal, time
+        signal.signal(signal.SIGTERM, {handler})
+        pathlib.Path({str(workdir)!r}, "metrics.jsonl").write_text({line!r})
+        while True: {then}
+    """
+    return [sys.executable, "-c", textwrap.dedent(program)]
+
+
+def test_a_run_is_interrupted_once_it_has_logged_the_step(tmp_path):
+    times = time_recipe.timed(trainer(tmp_path, "lambda *_: os._exit(75)"), tmp_path, interrupt=20)
+    assert times.first_log + times.stop == pytest.approx(times.whole)
+
+
+@pytest.mark.parametrize(
+    ("handler", "then", "interrupt", "message"),
+    [
+        ("signal.SIG_DFL", "time.sleep(0.01)", 20, "exited with -15 instead of 75"),
+        ("lambda *_: os._exit(0)", "time.sleep(0.01)", 20, "exited with 0 instead of 75"),
+        ("signal.SIG_DFL", "os._exit(0)", 30, "ended before it could be interrupted"),
+        ("signal.SIG_DFL", "os._exit(1)", None, "exited with 1 instead of 0"),
+    ],
+)
+def test_any_other_ending_fails_the_recipe(tmp_path, handler, then, interrupt, message):
+    with pytest.raises(SystemExit, match=message):
+        time_recipe.timed(trainer(tmp_path, handler, then), tmp_path, interrupt)
+
+
+def log(*losses, speed=1):
+    return [{"step": 10 * i, "train/loss": x, "speed": speed} for i, x in enumerate(losses, 1)]
+
+
+@pytest.mark.parametrize(
+    ("after", "saved", "message"),
+    [
+        (log(9, 6, 5, 4), 0, "saved step 0 of 40"),
+        (log(9, 6, 5, 4), 40, "saved step 40 of 40"),
+        (log(9, 6, 5, 4, speed=2), 21, "began anew"),
+        (log(9, 6, 5), 21, "did not log each multiple of 10"),
+        (log(9, 6, 9, 4), 21, "is 9.000 at step 30"),
+        (log(9, 6, 5, float("nan")), 21, "is nan at step 40"),
+    ],
+)
+def test_the_recipe_must_resume_and_lower_its_loss(after, saved, message):
+    time_recipe.check(log(9, 6), log(9, 6, 5, 4), saved=21, steps=40)
+    with pytest.raises(SystemExit, match=message):
+        time_recipe.check(log(9, 6), after, saved, steps=40)
 
 
 @pytest.mark.slow
