@@ -6,12 +6,17 @@ Run: jaxdec train --config=llama_20m:8 --workdir=DIR
                --tokenizer=TinyLlama/TinyLlama-1.1B-Chat-v1.0
 Expect: not run here. The published validation losses are 3.586, 3.570 and 3.550 for 8, 4 and 1
      nodes, with standard deviations of 0.003 to 0.005 over three seeds. The published PyTorch
-     program takes 86, 82 and 75 ms per step on a GH200.
+     program takes about 76, 73 and 71 ms per step on a GH200, with its default backend.
 Hardware: one GPU, which simulates the nodes.
 
-The settings and figures are those of github.com/WangZesen/tiny-llm, at dd03e503, for 20 tokens per
-parameter. The initialization and the held-out texts are ours, so compare the differences between
-the losses, and not the losses themselves.
+The settings, the initialization and the figures are those of github.com/WangZesen/tiny-llm, at
+dd03e503, for 20 tokens per parameter. The losses were published with our directed graph, although
+that commit pairs nodes by XOR, as topology.symmetric=True does. The source differs as follows, so
+compare the differences between the losses, and not the losses themselves:
+
+- It scores all of C4's validation split at the end, and we score 4,096 sequences.
+- It takes the tokenizer of TinyLlama's base model, and adds no begin token to a document.
+- Its learning rate is one step ahead of ours, which starts at zero.
 """
 
 from ml_collections import ConfigDict

@@ -7,8 +7,14 @@ Expect: not run here. The source of the settings publishes neither an accuracy n
 Hardware: one GPU, which simulates the nodes.
 
 The settings are the defaults of github.com/WangZesen/Distributed-Simulator, at 8d4c4db5. Its ring
-pairs each node with its left and its right neighbour in turn. Its warm-up starts at a tenth of the
-learning rate, and ours at zero.
+pairs each node with its left and its right neighbour in turn. The source differs as follows:
+
+- Its warm-up starts at a tenth of the learning rate, and ours at zero.
+- It drops the last 80 images of each epoch, and so takes 78,000 steps instead of 78,125.
+- It computes the weight decay from the parameters after gossip, and we from those before.
+- It initializes the output layer as PyTorch does, and we as Flax does.
+- It recalibrates BatchNorm by a moving average over an epoch. We take the plain mean of 20
+  batches, which has about the same variance.
 """
 
 from ml_collections import ConfigDict
@@ -35,11 +41,13 @@ def get_config() -> ConfigDict:
     config.algorithm.decay = "matrices"
 
     config.data.name = "cifar10"
+    config.data.partition = "reshuffled"
     config.model.name = "wide_resnet"
     config.model.dtype = "bfloat16"
 
     config.log_every = 100
-    config.eval_every = _derived.interval(config, 10, of=EPOCHS)
+    config.eval_every = _derived.interval(config, 5, of=EPOCHS)
+    config.recalibrate_batches = 20
     config.checkpoint_every = config.get_oneway_ref("eval_every")
     return config
 
@@ -47,6 +55,7 @@ def get_config() -> ConfigDict:
 def sweep(add):
     """Compares three graphs with all-reduce, with three seeds each."""
     for seed in range(3):
-        for graph in ("one_peer_ring", "one_peer_exponential", "complete"):
-            add(**{"topology.name": graph}, seed=seed)
+        add(**{"topology.name": "one_peer_ring"}, seed=seed)
+        add(**{"topology.name": "one_peer_exponential", "topology.symmetric": True}, seed=seed)
+        add(**{"topology.name": "complete"}, seed=seed)
         add(**{"algorithm.name": "allreduce"}, seed=seed)

@@ -352,6 +352,17 @@ def test_a_sweep_has_the_rows_of_its_published_table(name, nodes, per_host, zero
     assert {(x.nodes, x.model.zero_scale) for x in configs} == {(nodes, zero_scale)}
 
 
+def test_the_wide_resnet_reshuffles_recalibrates_and_pairs_its_nodes_as_its_source_does():
+    for _, fields in _swept("wide_resnet"):
+        config = _config("wide_resnet", **fields)
+        assert (config.data.partition, config.recalibrate_batches) == ("reshuffled", 20)
+        if config.topology.name == "one_peer_exponential":
+            graph = topology.by_name(n=8, **factories.topology_fields(config))
+            for step in range(3):
+                pairs = np.eye(8) + np.eye(8)[np.arange(8) ^ 2**step]
+                np.testing.assert_array_equal(graph.matrix(step), pairs / 2)
+
+
 @pytest.mark.parametrize("size", ["base", "big", "fast"])
 @pytest.mark.parametrize(("median", "spread"), [(22, 0.8), (24, 0.7), (28, 0.5)])
 def test_translation_has_the_epochs_and_the_real_tokens_of_the_paper(size, median, spread):
