@@ -34,14 +34,15 @@ class Plan(NamedTuple):
     megabytes: float
     vocabulary: int
     interrupt: int
-    fields: Mapping[str, int]
+    fields: Mapping[str, Any]
 
 
 _SMALL_MODEL = {"model.layers": 1, "model.width": 64, "model.heads": 1, "model.mlp": 64}
 _SMALL_RUN = {"nodes": 2, "batch_size": 4, "steps": 60, "log_every": 4, "eval_every": 20}
+_SMALL_BATCH = {"data.context": 32, "algorithm.learning_rate": 0.003}
 PLANS = {
     "full": Plan(100, 32_000, 220, {"steps": 400, "eval_every": 100}),
-    "small": Plan(0.2, 320, 20, _SMALL_MODEL | _SMALL_RUN | {"data.context": 32}),
+    "small": Plan(0.2, 320, 20, _SMALL_MODEL | _SMALL_RUN | _SMALL_BATCH),
 }
 
 
