@@ -3,7 +3,6 @@
 import contextlib
 import copy
 import math
-import os
 import re
 import warnings
 from collections.abc import Callable, Iterable, Iterator
@@ -13,11 +12,11 @@ import jax
 import numpy as np
 from ml_collections import ConfigDict
 
-from jaxdec._arrays import tree_bytes
+from jaxdec._arrays import default_device, tree_bytes
 from jaxdec.config import factories
 from jaxdec.console import if_slow, screen
 from jaxdec.data.chats import conversations
-from jaxdec.distributed import engine_table, gpus, hosts
+from jaxdec.distributed import engine_table, gpu_memory, hosts
 from jaxdec.errors import ConfigError, DeviceMemoryError, warn
 from jaxdec.gossip import references
 from jaxdec.run import peer_step, precision
@@ -26,17 +25,12 @@ from jaxdec.run.gradient import make_gradient
 from jaxdec.run.program import Program, weight_bytes
 from jaxdec.run.run import Run
 from jaxdec.workdir.state import state_shapes
-from jaxdec.xla import internals
 from jaxdec.xla.calls import cache, determinism
 from jaxdec.xla.calls.dispatch import PhasedJit
 from jaxdec.xla.compiled.footprint import buffers, peak
 from jaxdec.xla.platforms import host_device
 from jaxdec.xla.simulation.per_node import SimulatedFunction
 
-FRACTION = "XLA_CLIENT_MEM_FRACTION"  # The share of a GPU's memory that JAX takes.
-_DEPRECATED_FRACTION = "XLA_PYTHON_CLIENT_MEM_FRACTION"
-# JAX's default share, and one that still leaves room for NCCL.
-DEFAULT_GPU_FRACTION, MAX_GPU_FRACTION = 0.75, 0.9
 _SHORTEST_ROW = 256
 _TINY = 2**-12  # A share of the memory so small that no ordinary step would exceed the rest.
 # The words of XLA's allocators for CPUs, GPUs and TPUs, of CUDA, and of cuDNN and cuBLAS.
@@ -44,41 +38,40 @@ _OUT_OF_MEMORY = re.compile(r"(?i)out.of.memory|Attempting to (allocate|reserve)
 
 
 def limit() -> int | None:
-    """Returns the bytes that a step can rely on, or None if the device has no limit, like a CPU."""
-    card = _card_beyond_pool()
-    return int(DEFAULT_GPU_FRACTION * card) if card else _stats().get("bytes_limit")
+    """Returns the bytes that a step can rely on, or None if the device has no limit, like a CPU.
+
+    The processes of one program must decide alike, so only `check` heeds what others leave them.
+    """
+    room = _room()
+    return room.usable if jax.process_count() == 1 else room.share
 
 
-def divide(processes: int) -> None:
-    """Makes this process take its part of JAX's share of each GPU. Call it before JAX uses one."""
-    variable = _DEPRECATED_FRACTION if os.getenv(_DEPRECATED_FRACTION) else FRACTION
-    os.environ[variable] = f"{_fraction() / processes:.4g}"
-
-
-def _stats() -> dict[str, int]:
-    return jax.local_devices()[0].memory_stats() or {}
-
-
-def _card_beyond_pool() -> int:
-    """Returns a GPU's whole memory if JAX may add the rest of it to its first pool, and else 0."""
-    stats = _stats()
-    is_gpu = "pool_bytes" in stats and jax.default_backend() == "gpu"
-    return stats.get("bytes_limit", 0) if is_gpu and internals.gpu_pool_grows() else 0
+def _room(program: Program | None = None) -> gpu_memory.Room:
+    """Returns the memory of the default accelerator, or of the fullest of a program's mesh."""
+    if program is not None and (mesh := program.placement.mesh) is not None:
+        own = [x for x in jax.local_devices() if x in mesh.devices]
+        if rooms := [gpu_memory.room(x) for x in own]:
+            return min(rooms, key=lambda room: room.left)
+    device = default_device()
+    is_accelerator = device.platform == jax.default_backend()
+    return gpu_memory.room(device if is_accelerator else jax.local_devices()[0])
 
 
 def free() -> float:
     """Returns the bytes below `limit` that hold no array."""
-    return (limit() or math.inf) - _stats().get("bytes_in_use", 0)
+    return (limit() or math.inf) - (_room().device.memory_stats() or {}).get("bytes_in_use", 0)
 
 
 def room_for(tree: Any) -> contextlib.AbstractContextManager[Any]:
     """Makes the CPU the default device, if a copy of `tree` would nearly fill the usual one."""
-    has_room = tree_bytes(tree) <= MAX_GPU_FRACTION * max(free(), 0)
+    has_room = tree_bytes(tree) <= gpu_memory.MAX_FRACTION * max(free(), 0)
     return contextlib.nullcontext() if has_room else jax.default_device(host_device())
 
 
 @contextlib.contextmanager
-def _explained(activity: str, remedy: Callable[[], str]) -> Iterator[None]:
+def _explained(
+    activity: str, remedy: Callable[[], str], program: Program | None = None
+) -> Iterator[None]:
     """Raises a `DeviceMemoryError` if the memory runs out. The innermost block names the remedy.
 
     JAX reports a failed allocation only when a result is read, which the block must do.
@@ -93,11 +86,20 @@ def _explained(activity: str, remedy: Callable[[], str]) -> Iterator[None]:
             raise
         size = re.search(r"allocat\w+ ([\d.]+ ?(?:[KMGT]i?B?|bytes))", str(cause))
         asked = f", when it needed another {size[1]}" if size else ""
-        may_grow = jax.default_backend() == "gpu" and _fraction() < _largest_fraction()
-        more = f"; if little is missing, set {_larger_fraction()}" * may_grow
+        room = _room(program)
+        may_grow = jax.default_backend() == "gpu" and room.gain > 1
+        more = f"; if little is missing, set {room.setting}" * may_grow
         raise DeviceMemoryError(
-            f"the device ran out of memory {activity}{asked}; {remedy()}{more}"
+            f"the device ran out of memory {activity}{asked}{_crowding(room)}; {remedy()}{more}"
         ) from error
+
+
+def _crowding(room: gpu_memory.Room) -> str:
+    """Returns the rest of a message about too little memory, if other processes are a cause."""
+    return (
+        f", while other processes use {room.device}; end them, or select a free GPU with "
+        "CUDA_VISIBLE_DEVICES"
+    ) * room.is_crowded
 
 
 @contextlib.contextmanager
@@ -112,6 +114,7 @@ def explaining_state(program: Program) -> contextlib.AbstractContextManager[None
     return _explained(
         f"for the models and optimizer states of nodes={program.settings.nodes}",
         lambda: f"{_for_copies(program)}, and delete the arrays of earlier runs",
+        program,
     )
 
 
@@ -121,6 +124,7 @@ def explaining_step(program: Program) -> contextlib.AbstractContextManager[None]
     return _explained(
         f"in training with batch_size={settings.batch_size} and accumulate={settings.accumulate}",
         lambda: _for_step(program),
+        program,
     )
 
 
@@ -135,7 +139,7 @@ def explaining_evaluation(evaluator: Evaluator) -> contextlib.AbstractContextMan
             return _for_copies(evaluator.program)
         return f"repeat the run with a smaller eval_batch than {evaluator.rows}"
 
-    return _explained("in an evaluation", remedy)
+    return _explained("in an evaluation", remedy, evaluator.program)
 
 
 def explaining_function(field: str) -> contextlib.AbstractContextManager[None]:
@@ -171,20 +175,6 @@ def _for_step(program: Program) -> str:
     if settings.model_name in ("gpt", "transformer"):
         remedies += ["config.model.remat=True"] * (not settings.config.model.remat)
     return _for_copies(program, *remedies)
-
-
-def _fraction() -> float:
-    return float(os.getenv(FRACTION) or os.getenv(_DEPRECATED_FRACTION) or DEFAULT_GPU_FRACTION)
-
-
-def _largest_fraction() -> float:
-    return MAX_GPU_FRACTION / gpus.processes_per_gpu()
-
-
-def _larger_fraction() -> str:
-    # JAX refuses to start with both variables.
-    instead = f", instead of {_DEPRECATED_FRACTION}" * bool(os.getenv(_DEPRECATED_FRACTION))
-    return f"{FRACTION}={_largest_fraction():.4g} in the environment{instead}"
 
 
 def step_bytes(program: Program) -> float:
@@ -274,12 +264,12 @@ def is_tiny(program: Program) -> bool:
 def weights_fit(program: Program) -> bool:
     """Returns whether a device can hold its share of the weights. This compiles nothing."""
     size = weight_bytes(program.model, program.placement.nodes_per_device)
-    return size / program.model_shards <= (_card_beyond_pool() or limit() or math.inf)
+    return size / program.model_shards <= (_room().grown or limit() or math.inf)
 
 
-def _may_fit_beyond_limit(program: Program, size: float) -> bool:
+def _may_fit_beyond_limit(program: Program, size: float, room: gpu_memory.Room) -> bool:
     """Returns whether a step may fit once the pool grows. Its temporaries are a single block."""
-    if size > _card_beyond_pool():
+    if size > min(room.grown, room.left):
         return False
     if not program.settings.traits.is_one_program:
         return True
@@ -288,7 +278,7 @@ def _may_fit_beyond_limit(program: Program, size: float) -> bool:
     if isinstance(step, SimulatedFunction) and not step.is_one_program(*inputs, phase=phase):
         return True
     block = buffers(step.lower(*inputs, phase=phase).compile())["temporary"]
-    return block <= max(limit() or 0, _stats()["pool_bytes"])
+    return block <= max(room.usable or 0, room.pool)
 
 
 def check(
@@ -305,21 +295,24 @@ def check(
         With it, the error names settings that are known to fit.
       size: The bytes of the step, by default `step_bytes(run)`.
     """
-    available, size = limit(), size or step_bytes(program)
+    size, room = size or step_bytes(program), _room(program)
+    available = room.usable if room.is_crowded else limit()
     if available is None or size <= available:
         return
-    fraction, variable, is_tpu = _fraction(), _larger_fraction(), jax.default_backend() == "tpu"
-    most = available if is_tpu else available * max(1, _largest_fraction() / fraction)
+    is_tpu = jax.default_backend() == "tpu"
+    most = available if is_tpu else available * room.gain
     problem = f"a step needs {_gb(size)} on each device, but JAX may use {_gb(available)}"
     if math.isinf(size):
         problem = f"compiling a step takes more than the {_gb(available)} that JAX may use"
-    problem += "" if is_tpu else f", which is {100 * fraction:.0f} % of its memory"
-    if _may_fit_beyond_limit(program, size):
-        remedy = f"set {variable}" if size <= most else "try a larger accumulate or mesh.model"
+    if not (is_tpu or room.is_crowded):
+        problem += f", which is {100 * gpu_memory.fraction():.0f} % of its memory"
+    if _may_fit_beyond_limit(program, size, room):
+        remedy = f"set {room.setting}" if size <= most else "try a larger accumulate or mesh.model"
         warn(f"{problem}, and the rest only in pieces; if the memory runs out, {remedy}")
         return
     if size <= most:
-        raise DeviceMemoryError(f"{problem}; set {variable}")
+        raise DeviceMemoryError(f"{problem}; set {room.setting}")
+    problem += _crowding(room)
     # The processes of one program compile together, and might not agree on when to stop.
     if program.origin is None or outline is None or jax.process_count() > 1:
         raise DeviceMemoryError(f"{problem}; {_for_step(program)}")
@@ -338,7 +331,7 @@ def check(
             continue
         if (size := step_bytes(changed.program)) <= most:
             flags = " ".join(f"--config.{field}={value}" for field, value in changes.items())
-            also = f" and {variable}" if size > available else ""
+            also = f" and {room.setting}" if size > available else ""
             cut = _cut(program.settings.config, config) if "data.context" in changes else ""
             raise DeviceMemoryError(f"{problem}; it needs {_gb(size)} with {flags}{also}{cut}")
     raise DeviceMemoryError(

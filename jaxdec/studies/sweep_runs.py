@@ -21,13 +21,12 @@ from rich.progress import track
 from jaxdec import storage
 from jaxdec.config import trust
 from jaxdec.console import screen, silenced
-from jaxdec.distributed import signals
+from jaxdec.distributed import gpu_memory, signals
 from jaxdec.errors import ConfigError, DeviceMemoryError, TrainingInterruptedError
 from jaxdec.identity import own_modules, saved
 from jaxdec.loop import batched
 from jaxdec.loop.run_context import keep_compiled
 from jaxdec.loop.store import Store
-from jaxdec.run import device_memory
 from jaxdec.run.memo import Memo
 from jaxdec.run.processes import JAX_PROCESSES
 from jaxdec.run.program import Program
@@ -130,7 +129,7 @@ def _stop_after(pipe: Connection) -> None:
 def _start_job(
     jobs: int, shares: Any, trusted: set[str], leases: Any, until_closed: Connection
 ) -> None:
-    device_memory.divide(jobs)
+    gpu_memory.divide(jobs)
     threading.Thread(target=_stop_after, args=[until_closed], daemon=True).start()
     trust.granted.update(trusted)  # The home folder may not be writable.
     lock.seen.update(leases)

@@ -39,13 +39,28 @@ def replace_jaxpr(jaxpr: core.Jaxpr, **fields: Any) -> core.Jaxpr:
     return jaxpr.replace(**fields, debug_info=jaxpr.debug_info.with_unknown_names())
 
 
+def gpu_preallocates() -> bool:
+    """Returns whether JAX takes a pool of a GPU's memory at once."""
+    options = _gpu_options()
+    return options.get("preallocate", True) and options.get("allocator") in ("default", "bfc")
+
+
 def gpu_pool_grows() -> bool:
-    """Returns whether JAX preallocates only a first part of the GPU memory that it may use."""
+    """Returns whether JAX asks XLA to let that pool grow over the whole GPU."""
+    return "memory_fraction_policy" in _gpu_options()
+
+
+def _gpu_options() -> dict[str, Any]:
     from jaxlib import xla_client
 
-    options: dict[str, Any] = getattr(xla_client, "generate_pjrt_gpu_plugin_options", dict)()
-    has_pool = options.get("preallocate", True) and options.get("allocator") in ("default", "bfc")
-    return bool(has_pool and "memory_fraction_policy" in options)
+    return getattr(xla_client, "generate_pjrt_gpu_plugin_options", dict)()
+
+
+def cudnn_version() -> int:
+    """Returns the version of the cuDNN that JAX has loaded, such as 91800 for 9.18.0."""
+    from jax._src.cudnn import fused_attention_stablehlo
+
+    return fused_attention_stablehlo.check_cudnn_version()
 
 
 def jit_cache_size(jitted: Any) -> int:

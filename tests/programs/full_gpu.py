@@ -30,11 +30,11 @@ if __name__ == "__main__":
     stats = jnp.ones(1).block_until_ready().device.memory_stats()
     assert usable == pytest.approx(stats["pool_bytes"], rel=0.01)
     card = usable / 0.75
-    with pytest.raises(ConfigError, match=r"set XLA_CLIENT_MEM_FRACTION=0\.9"):
+    pool_grows = stats["bytes_limit"] > stats["pool_bytes"]
+    with pytest.raises(ConfigError, match=r"policy=0\.9\+" if pool_grows else r"FRACTION=0\.9"):
         fit(0.82)
     with pytest.raises(ConfigError, match="75 % of its memory; try a larger accumulate"):
         fit(1.1)
     fit(0.7)
-    pool_grows = stats["bytes_limit"] > stats["pool_bytes"]
     with pytest.warns(match="only in pieces") if pool_grows else pytest.raises(ConfigError):
         fit(0.1, frozen=0.68)

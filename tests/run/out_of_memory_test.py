@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import jaxdec
+from jaxdec.distributed import gpu_memory
 from jaxdec.distributed.gpus import MEMORY_VARIABLES
 from jaxdec.errors import DeviceMemoryError
 from jaxdec.run import device_memory
@@ -27,7 +28,7 @@ ENGINES = {
     "peers": dict(engine="peers", local_steps=2, lift="auto", topology=None),
 }
 # A hundredth of a card. An emulated one is then small, and without EMU_RUN it is not shared.
-SMALL_GPU = dict.fromkeys(MEMORY_VARIABLES) | {device_memory.FRACTION: "0.01"}
+SMALL_GPU = dict.fromkeys(MEMORY_VARIABLES) | {gpu_memory.FRACTION: "0.01"}
 SMALL_GPU |= {"EMU_MEMORY_MIB": "3200", "EMU_RUN": None}
 
 
@@ -124,6 +125,16 @@ def test_a_gpu_that_runs_out(case, tmp_path):
     gpus.run("-m", out_of_memory.__name__, case, tmp_path, env=SMALL_GPU)
 
 
+@pytest.mark.gpu("false", only=True)
+@pytest.mark.gpu("true", only=True, long=True)
+@gpus.NEEDS_EMULATOR
+@pytest.mark.parametrize("preallocates", ["true", "false"])
+def test_a_gpu_that_others_use_gets_groups_or_an_error(preallocates):
+    env = dict.fromkeys(MEMORY_VARIABLES) | {"XLA_PYTHON_CLIENT_PREALLOCATE": preallocates}
+    env |= {"EMU_MEMORY_MIB": "128", "EMU_RUN": None}
+    gpus.run("-m", "tests.programs.crowded_gpu", env=env)
+
+
 SWEEP = """
 import jax, numpy as np, jaxdec
 
@@ -167,6 +178,6 @@ def test_the_jobs_of_a_sweep_divide_the_memory(tmp_path):
 )
 def test_three_jobs_take_a_third_each(given, taken, monkeypatch):
     monkeypatch.setattr("os.environ", environment := dict(given))
-    device_memory.divide(3)
+    gpu_memory.divide(3)
     names = "XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION"
     assert [environment.get(name) for name in names] == taken

@@ -3,9 +3,10 @@
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from jaxdec.distributed.gpu_memory import FRACTION, MAX_FRACTION
+from jaxdec.distributed.gpus import DEFAULT_FRACTION
 from jaxdec.planning.audit.targets import Target
 from jaxdec.run import precision
-from jaxdec.run.device_memory import DEFAULT_GPU_FRACTION, FRACTION, MAX_GPU_FRACTION
 from jaxdec.run.evaluator import Evaluator
 from jaxdec.xla.compiled.footprint import Buffers, buffers, peak
 
@@ -54,14 +55,14 @@ def summarize(
     if capacity is None:
         return Memory(peaks, state, None, [])
     is_gpu = target.platform == "cuda"
-    available = int(capacity * DEFAULT_GPU_FRACTION) if is_gpu else capacity
+    available = int(capacity * DEFAULT_FRACTION) if is_gpu else capacity
     advice = []
     for stage, needed in peaks.items():
         if needed <= available:
             continue
         remedies = list(_activation_remedies(evaluator, stage)) if state < available else []
-        if is_gpu and needed <= MAX_GPU_FRACTION * capacity:
-            remedies.insert(0, f"{FRACTION}={MAX_GPU_FRACTION}")
+        if is_gpu and needed <= MAX_FRACTION * capacity:
+            remedies.insert(0, f"{FRACTION}={MAX_FRACTION}")
         program = evaluator.program
         if program.origin and program.origin.lora_rank and program.origin.quantize != "nf4":
             remedies.append("config.model.quantize=nf4")
