@@ -293,13 +293,16 @@ class Gpt(nnx.Module):
         """Returns the block that holds the parameter at `path`, or the stack of all blocks."""
         return self.blocks.layers if isinstance(self.blocks, LayerStack) else self.blocks[path[1]]
 
-    def describe_attention(self, packed_length: int = 0) -> str:
+    def describe_attention(self, packed_length: int = 0, length: int | None = None) -> str:
         """Returns a log line that names the attention implementation, and why it was chosen.
 
-        For packed sequences, `packed_length` is the length of a row.
+        For packed sequences, `packed_length` is the length of a row. For others, `length` is,
+        and defaults to the model's context.
         """
         layer = attention.CausalAttention(self.drop.rate, self.flash_attention)
-        return attention.describe(layer.obstacle(self.dtype, self.head_size, packed_length))
+        length = packed_length or length or self.context
+        obstacle = layer.obstacle(self.dtype, self.head_size, length, is_packed=packed_length > 0)
+        return attention.describe(obstacle)
 
     def split_axes(self, devices: int) -> dict[str, int]:
         """Returns {parameter name: sharded axis} for tensor parallelism over `devices` devices.

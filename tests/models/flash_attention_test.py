@@ -13,6 +13,9 @@ from scipy import special
 import jaxdec
 from jaxdec.models import Gpt, Transformer, attention
 from jaxdec.models.gpt import LayerKind
+from jaxdec.xla import internals
+from jaxdec.xla.calls import determinism
+from jaxdec.xla.gpu import deterministic_attention
 from jaxdec.xla.tracing import flops
 from tests import ON_GPUS
 from tests.support import cudnn
@@ -297,3 +300,28 @@ def test_flops_count_as_with_xla(name):
         return flops.gradient_flops(jaxpr, [True] * len(jaxpr.invars)).total()
 
     assert counted(True) == counted(False)
+
+
+@pytest.mark.parametrize(
+    ("capability", "version", "length", "falls_back"),
+    [(9.0, 91600, 4096, 0), (9.0, 91800, 4098, 1), (10.3, 91700, 8, 1), (10.0, 91800, 8, 0)],
+)
+def test_deterministic_attention_avoids_what_cudnn_refuses_or_stores(
+    capability, version, length, falls_back, monkeypatch
+):
+    monkeypatch.setattr(attention, "_cuda_capability", lambda: capability)
+    monkeypatch.setattr(internals, "cudnn_version", lambda: version)
+    monkeypatch.setattr(attention, "_unpacked_with_cudnn", lambda q, *_: calls.append(q) or q)
+    monkeypatch.setattr(determinism, "options", lambda _: {"xla_gpu_deterministic_ops": True})
+    calls, layer = [], attention.CausalAttention(0.0, flash=True)
+
+    def uses_cudnn(wrap=lambda f: f):
+        calls.clear()
+        x = jax.ShapeDtypeStruct((1, length, 1, 8), jnp.bfloat16)
+        jax.eval_shape(wrap(lambda x: layer(x, x, x)), x)
+        return bool(calls)
+
+    assert uses_cudnn()
+    assert uses_cudnn(deterministic_attention.with_marked_kernels) != falls_back
+    with determinism.required(True):
+        assert uses_cudnn() != falls_back

@@ -19,6 +19,8 @@ from jaxdec.xla import internals
 from jaxdec.xla.tracing.jaxpr_edit import evaluate
 from jaxdec.xla.tracing.jaxprs import walk
 
+is_marking = jax.make_user_context(False)  # Whether `with_marked_kernels` is tracing.
+
 
 @dataclasses.dataclass(frozen=True)
 class _Marked:
@@ -32,7 +34,8 @@ def with_marked_kernels(f: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(f)
     def marked(*args: Any, **kwargs: Any) -> Any:
-        closed, shapes = jax.make_jaxpr(lambda: f(*args, **kwargs), return_shape=True)()
+        with is_marking(True):
+            closed, shapes = jax.make_jaxpr(lambda: f(*args, **kwargs), return_shape=True)()
         return evaluate(core.ClosedJaxpr(_mark(closed.jaxpr), closed.consts), shapes)
 
     return marked
