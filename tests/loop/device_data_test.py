@@ -177,11 +177,12 @@ def test_a_callbacks_change_takes_effect_in_the_next_step(fields, copies):
         def relabel(progress):
             base[:, 8] += 100
 
-        options = dict(train=train, test=train, steps=16, eval_every=8, callbacks=[relabel])
+        options = dict(train=train, test=jax.tree.map(lambda x: x[:8], train), batch_size=32)
+        options |= dict(steps=16, eval_every=8, callbacks=[relabel])
         return fit(**fields | options | {"passes": [*fields.get("passes", SINGLE), *off]})
 
     expected, found = run(device_data.PASS), run()
-    assert copies() == 2
+    assert copies() == 4  # Both splits, before and after the change.
     np.testing.assert_array_equal(found.model, expected.model)
     assert found.history["eval/loss"] == expected.history["eval/loss"]
     assert found.history["eval/loss"][16] > 1000
