@@ -27,7 +27,7 @@ def sums(
 
     `budgets` has the most logits in a chunk, without and with a gradient of the output layer.
     """
-    chunks = _chunks(budgets[0], head_VxD, features_BxTxD, labels_BxT)
+    chunks = cut(budgets[0], head_VxD, features_BxTxD, labels_BxT)
     each = jax.lax.map(lambda chunk: score(_logits(head_VxD, chunk[0]), chunk[1]), chunks)
     return jax.tree.map(jnp.sum, each)
 
@@ -60,15 +60,14 @@ def _jvp(score: Score, budgets: tuple[int, int], primals: Any, tangents: Any) ->
         return d_head, (score(logits, y), d_x)
 
     zeros = jnp.zeros_like(features, jnp.float32, shape=head.shape)
-    chunks = _chunks(budgets[trains_head], *primals)
+    chunks = cut(budgets[trains_head], *primals)
     d_head, (each, d_chunks) = jax.lax.scan(
         add_chunk, dict.fromkeys(names if trains_head else (), zeros), chunks
     )
     totals = jax.tree.map(jnp.sum, each)
     changes = zero_from_primal(totals)
     for name in names:
-        rows, length, width = features.shape
-        d_features = d_chunks[name].swapaxes(0, 1).reshape(rows, -1, width)[:, :length]
+        d_features = joined(d_chunks[name], features)
         changes[name] = sum(
             jnp.sum(jnp.float32(gradient) * jnp.float32(tangent))
             for gradient, tangent in zip((d_head.get(name), d_features), tangents, strict=False)
@@ -83,7 +82,7 @@ def _logits(head_VxD: jax.Array, x_BxTxD: jax.Array) -> jax.Array:
     return jnp.einsum("btd,vd->btv", x_BxTxD, head_VxD).astype(jnp.float32)
 
 
-def _chunks(
+def cut(
     budget: int, head_VxD: jax.Array, features_BxTxD: jax.Array, labels_BxT: jax.Array
 ) -> tuple[jax.Array, jax.Array]:
     """Cuts features and labels along the positions, and stacks the chunks on a leading axis."""
@@ -92,9 +91,15 @@ def _chunks(
     size = 2 ** (longest.bit_length() - 1)  # A power of two divides most sequence lengths.
     count = -(-length // size)
 
-    def cut(x: jax.Array, fill: int) -> jax.Array:
+    def stacked(x: jax.Array, fill: int) -> jax.Array:
         padding = [(0, 0), (0, -length % count), (0, 0)][: x.ndim]
         x = jnp.pad(x, padding, constant_values=fill)
         return x.reshape(rows, count, -1, *x.shape[2:]).swapaxes(0, 1)
 
-    return cut(features_BxTxD, 0), cut(labels_BxT, -1)
+    return stacked(features_BxTxD, 0), stacked(labels_BxT, -1)
+
+
+def joined(chunks: jax.Array, features_BxTxD: jax.Array) -> jax.Array:
+    """Undoes `cut` for an array that is shaped like the chunks of the features."""
+    rows, length, width = features_BxTxD.shape
+    return chunks.swapaxes(0, 1).reshape(rows, -1, width)[:, :length]

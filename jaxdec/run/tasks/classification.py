@@ -129,20 +129,15 @@ def scores_with_top5(
     return _means(_sums(logits, labels, 0.0) | {"top5_accuracy": correct}, labels)
 
 
-def _sums(
-    logits: jax.Array,
-    labels: jax.Array,
-    label_smoothing: float,
-    score: Callable[..., tuple[jax.Array, jax.Array]] = token_scores,
-) -> dict[str, jax.Array]:
+def _sums(logits: jax.Array, labels: jax.Array, label_smoothing: float) -> dict[str, jax.Array]:
     """Returns a dict with the summed cross-entropy and the number of correct predictions.
 
     With label smoothing, the dict has both the smoothed and the plain cross-entropy.
     """
-    smoothed, correct = score(logits, labels, label_smoothing)
+    smoothed, correct = token_scores(logits, labels, label_smoothing)
     sums = {"smoothed": smoothed, "accuracy": correct}
     if label_smoothing:
-        sums["loss"] = score(logits, labels)[0]
+        sums["loss"] = token_scores(logits, labels)[0]
     return sums
 
 
@@ -160,11 +155,25 @@ def _gpt_sums(
 ) -> dict[str, jax.Array]:
     """Like `_sums`, for the inputs of a GPT's output layer, which FSDP gathers only once."""
     head = node_mesh.gather(model.output_weights())
-    form = fused_loss.token_scores if fused_loss.is_used.value else token_scores
-    score = functools.partial(_sums, label_smoothing=label_smoothing, score=form)
-    if labels_BxT.size * len(head) <= MAX_LOGITS:
-        return score(tied_logits(features_BxTxD, head).astype(jnp.float32), labels_BxT)
     # Each chunk reads and writes the layer's whole gradient, which would dominate a smaller chunk.
-    if_trained = min(max(MAX_LOGITS, 6 * head.size), 8 * MAX_LOGITS)
-    sums = functools.partial(chunked.sums, score, (MAX_LOGITS, if_trained))
-    return node_mesh.sum_per_device(sums, head, features_BxTxD, labels_BxT)
+    budgets = MAX_LOGITS, min(max(MAX_LOGITS, 6 * head.size), 8 * MAX_LOGITS)
+    arrays = head, features_BxTxD, labels_BxT
+    if fused_loss.is_used.value and fused_loss.gains(head, labels_BxT):
+        plain = functools.partial(_plain_sums, budgets, 0.0)
+        return fused_loss.sums(plain, budgets, *arrays, label_smoothing)
+    return _plain_sums(budgets, label_smoothing, *arrays)
+
+
+def _plain_sums(
+    budgets: tuple[int, int],
+    label_smoothing: float,
+    head_VxD: jax.Array,
+    features_BxTxD: jax.Array,
+    labels_BxT: jax.Array,
+) -> dict[str, jax.Array]:
+    """Applies the output layer and then `_sums`, in chunks if the logits exceed the `budgets`."""
+    score = functools.partial(_sums, label_smoothing=label_smoothing)
+    if labels_BxT.size * len(head_VxD) <= budgets[0]:
+        return score(tied_logits(features_BxTxD, head_VxD).astype(jnp.float32), labels_BxT)
+    sums = functools.partial(chunked.sums, score, budgets)
+    return node_mesh.sum_per_device(sums, head_VxD, features_BxTxD, labels_BxT)
