@@ -178,17 +178,11 @@ def compiler_options(settings: Settings, platform: str = "") -> compiler.Options
 
 
 def single_device_options(settings: Settings, platform: str) -> compiler.Options:
-    """Returns the XLA options for nodes on one device.
-
-    The user's options only replace jaxdec's own. Their others may be meant for the platform of a
-    mesh, and would keep the config from being simulated.
-    """
+    """Returns jaxdec's own XLA options for nodes on one device."""
     ours = compiler.options(platform)
     if _rewrites_for_cpu(settings, platform):
         ours |= cpu_effort.options() | (compiler.LEAF_BY_LEAF if settings.has_references else {})
-    theirs = compiler.parse(settings.compiler_options)
-    chosen = {name: theirs.get(name, value) for name, value in ours.items()}
-    return _deterministic(settings, platform) | chosen
+    return _deterministic(settings, platform) | ours
 
 
 def _rewrites_for_cpu(settings: Settings, platform: str) -> bool:

@@ -127,7 +127,7 @@ FIELDS: dict[str, tuple[object, str]] = {
         "How mesh.model is used: 'fsdp' for fully sharded data parallelism, or 'tensor' for "
         "tensor parallelism.",
     ),
-    "compiler_options": (str, "Extra XLA options on a mesh, as 'name=value,name=value'."),
+    "compiler_options": (str, "Extra XLA options, as 'name=value,name=value'."),
     "disable_passes": (
         str,
         "Optimizations to turn off, as 'name,name' or 'all'. An unknown name lists the choices.",

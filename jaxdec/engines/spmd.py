@@ -6,7 +6,7 @@ from typing import Any
 from jaxdec import storage
 from jaxdec.distributed import hosts
 from jaxdec.errors import TrainingDivergedError
-from jaxdec.loop import lockstep, memory_check, step_loop
+from jaxdec.loop import lockstep, memory_check, start_up, step_loop
 from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.first_host_store import store_for
 from jaxdec.loop.lifecycle import start_run
@@ -26,8 +26,8 @@ def train_run(run: Run, folder: storage.Path | None) -> Store:
     def compiled() -> step_loop.StepLoop | None:
         if not device_memory.limit():
             return None
-        with hosts.blaming_lost_hosts():
-            store.run, loop = memory_check.check(store.run, store.earlier_group())
+        with hosts.blaming_lost_hosts(), start_up.preparing(store.run, is_new=store.is_new) as rest:
+            store.run, loop = memory_check.check(store.run, store.earlier_group(), rest)
         return loop
 
     with start_run(store, compiled) as context, hosts.blaming_lost_hosts():

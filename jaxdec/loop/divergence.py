@@ -1,5 +1,6 @@
 """Tells a failed step that has done no harm from a run that has diverged."""
 
+import collections
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -24,6 +25,7 @@ _PARTS = {
     "opt_state": "the optimizer's state",
 }
 NonFinite = Mapping[str, int]  # By the name of an array: 1 if it has overflowed, 2 if it has a NaN.
+_Shard = tuple[Any, np.ndarray | None]  # An array, and which of its rows count, unless all do.
 
 
 class _FailedStep(NamedTuple):
@@ -134,49 +136,74 @@ class DivergenceTracker:
 
 def non_finite(state: Any, scored: np.ndarray | None = None) -> NonFinite:
     """Finds the arrays of a state whose shards in this process are not finite on `scored` nodes."""
+    arrays, largest = _checked_arrays(state), collections.defaultdict(list)
+    by_device: dict[jax.Device, list[tuple[str, _Shard]]] = collections.defaultdict(list)
+    for name, x in arrays.items():
+        for data, rows in _own_shards(x, scored):
+            if isinstance(data, jax.Array) and (device := [*data.devices()][0]).platform != "cpu":
+                by_device[device].append((name, (data, rows)))
+            else:  # NumPy reads it in place, and nothing has to be compiled.
+                largest[name].append(_largest(np.asarray(data), rows))
+    started = [_largest_on_device([shard for _, shard in x]) for x in by_device.values()]
+    for named, values in zip(by_device.values(), jax.device_get(started), strict=True):
+        for (name, _), value in zip(named, values, strict=True):
+            largest[name].append(value)
+    found = {}
+    for name, x in arrays.items():
+        value = np.max([0.0, *map(float, largest[name])])
+        limit = math.inf
+        if name.startswith("params"):  # The square of a larger one overflows, and so will the loss.
+            limit = math.sqrt(jnp.finfo(jnp.promote_types(x.dtype, "float32")).max)
+        if not value < limit:
+            found[name] = 1 + math.isnan(value)
+    return found
+
+
+def lower(state: Any, scored: np.ndarray | None) -> jax.stages.Lowered:
+    """Lowers the program of `non_finite` for the shapes of a state on one accelerator."""
+    return _largest_on_device.lower([(x, scored) for x in _checked_arrays(state).values()])
+
+
+def _checked_arrays(state: Any) -> dict[str, Any]:
     arrays: dict[str, Any] = {}
     for part in _PARTS:
         arrays |= named_leaves({part: getattr(state, part)})
     # `skip_state` is how `optax.MultiSteps` describes its latest gradient, even a skipped one.
     # A delayed all-reduce keeps such a gradient, so that all nodes skip it in the next step.
     skipped = {"skip_state", feedback.UNSENT}
-    arrays = {k: x for k, x in arrays.items() if _is_float(x) and skipped.isdisjoint(k.split("."))}
-    largest = {name: list(map(_largest, _own_shards(x, scored))) for name, x in arrays.items()}
-    found = {}
-    for name, values in largest.items():
-        value = np.max([0.0, *map(float, values)])
-        limit = math.inf
-        if name.startswith("params"):  # The square of a larger one overflows, and so will the loss.
-            limit = math.sqrt(jnp.finfo(jnp.promote_types(arrays[name].dtype, "float32")).max)
-        if not value < limit:
-            found[name] = 1 + math.isnan(value)
-    return found
+    return {k: x for k, x in arrays.items() if _is_float(x) and skipped.isdisjoint(k.split("."))}
 
 
 def _is_float(x: Any) -> bool:
     return hasattr(x, "dtype") and jnp.issubdtype(x.dtype, jnp.inexact) and x.size > 0
 
 
-def _own_shards(x: Any, scored: np.ndarray | None) -> list[Any]:
+def _own_shards(x: Any, scored: np.ndarray | None) -> list[_Shard]:
     shards = [((), x)]
-    if isinstance(x, jax.Array):
+    if isinstance(x, jax.Array) and len(x.sharding.device_set) > 1:
         shards = [(each.index, each.data) for each in x.addressable_shards if each.replica_id == 0]
-    if scored is None:
-        return [data for _, data in shards]
-    return [data[rows] for index, data in shards if (rows := scored[index[:1]]).any()]
+    return [(data, None if scored is None else scored[index[:1]]) for index, data in shards]
 
 
-def _largest(x: Any) -> Any:
-    """Returns the largest magnitude in an array, or NaN if it has one."""
-    if isinstance(x, jax.Array) and any(each.platform != "cpu" for each in x.devices()):
-        return _largest_on_device(x)
-    x = np.asarray(x)  # NumPy reads it in place, and nothing has to be compiled.
+def _largest(x: np.ndarray, rows: np.ndarray | None) -> Any:
+    """Returns the largest magnitude in some rows of an array, or NaN if they have one."""
+    x = x if rows is None else x[rows]
     x = abs(x) if np.iscomplexobj(x) else x
     wide = np.float32 if x.itemsize < 4 else x.dtype  # NumPy compares narrower floats slowly.
     with np.errstate(invalid="ignore"):
-        return np.maximum(np.maximum.reduce(x, None, wide), -np.minimum.reduce(x, None, wide))
+        most, least = (f.reduce(x, None, wide, initial=0) for f in (np.maximum, np.minimum))
+        return np.maximum(most, -least)
 
 
 @determinism.jit
-def _largest_on_device(x: jax.Array) -> jax.Array:
-    return jnp.where(jnp.isnan(x).any(), jnp.nan, jnp.abs(x).max())
+def _largest_on_device(shards: Sequence[_Shard]) -> list[jax.Array]:
+    """Like `_largest`, in one program for all arrays of a device."""
+
+    def largest(x: jax.Array, rows: Any) -> jax.Array:
+        size = jnp.abs(x).astype("float32" if x.real.itemsize < 8 else "float64")
+        # The bits of magnitudes have their order, with NaN last. A maximum of floats may skip NaN.
+        bits = size.view(f"uint{8 * size.itemsize}")
+        where = None if rows is None else rows.reshape(-1, *[1] * (x.ndim - 1))
+        return jax.lax.bitcast_convert_type(bits.max(initial=0, where=where), size.dtype)
+
+    return [largest(*shard) for shard in shards]

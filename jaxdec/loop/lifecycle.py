@@ -183,7 +183,11 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
     if isinstance(run.task.model, Gpt):
         batch = run.program.abstract_batch()
         is_packed = isinstance(batch, dict) and "segments" in batch
-        yield run.task.model.describe_attention(batch["segments"].shape[-1] if is_packed else 0)
+        has_inputs = isinstance(batch, dict) and hasattr(batch.get("inputs"), "shape")
+        yield run.task.model.describe_attention(
+            batch["segments"].shape[-1] if is_packed else 0,
+            batch["inputs"].shape[-1] if has_inputs else None,
+        )
     if isinstance(run.task.model, Transformer):
         yield run.task.model.describe_attention()
     if hint := _second_moment_note(run.program):

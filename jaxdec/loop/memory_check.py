@@ -2,6 +2,7 @@
 
 import dataclasses
 import math
+from collections.abc import Callable
 
 import jax
 
@@ -10,16 +11,20 @@ from jaxdec.errors import DeviceMemoryError
 from jaxdec.loop.step_loop import StepLoop
 from jaxdec.run import device_memory, execution
 from jaxdec.run.run import Run
+from jaxdec.xla.simulation.per_node import SimulatedFunction
 
 _COPIES = 3  # Of the state, which a step may hold however few nodes it computes at once.
 
 
-def check(run: Run, group: int | None = None) -> tuple[Run, StepLoop | None]:
+def check(
+    run: Run, group: int | None = None, meanwhile: Callable[[], None] | None = None
+) -> tuple[Run, StepLoop | None]:
     """Returns a version of a run that fits on its devices, and its compiled loop if it has one.
 
     Args:
       run: A run on devices that have a `device_memory.limit`.
       group: The nodes that it has computed at once so far, if it continues and those were not all.
+      meanwhile: Is called while the step compiles, if it computes all nodes at once on one device.
 
     Raises:
       DeviceMemoryError: A step does not fit, however few nodes are computed at once.
@@ -36,7 +41,8 @@ def check(run: Run, group: int | None = None) -> tuple[Run, StepLoop | None]:
         if not is_last and fixed + size * per_node > limit:
             continue
         try:
-            needed, loop = _compile(grouped := _in_groups(run, size))
+            grouped = _in_groups(run, size)
+            needed, loop = _compile(grouped, meanwhile if grouped is run else None)
         except DeviceMemoryError:  # The compiler itself has run out.
             if is_last:
                 raise
@@ -64,16 +70,25 @@ def _in_groups(run: Run, size: int) -> Run:
     return run.with_program(placement=dataclasses.replace(run.program.placement, group=size))
 
 
-def _compile(run: Run) -> tuple[int, StepLoop | None]:
+def _compile(run: Run, meanwhile: Callable[[], None] | None) -> tuple[int, StepLoop | None]:
     """Returns the bytes of a call, and the run's loop if it has one."""
     program = run.program
     step, state = program.train_step(), program.abstract_state()
-    others = step.abstract_others()
+    others, phases = step.abstract_others(), program.phases[: program.settings.steps]
     chosen = execution.choose(program, run.data, step.lifted, state, *others)
     with device_memory.explaining_step(program):
-        if chosen.steps != "loop":
-            phases = program.phases[: program.settings.steps]
-            return device_memory.largest_step_bytes(program, phases), None
-        loop = StepLoop(step.lifted, program, chosen.rounds)
-        with device_memory.report_compilation():
-            return loop.peak_memory(state, loop.abstract(program.abstract_batch()), *others), loop
+        if chosen.steps == "loop":
+            loop = StepLoop(step.lifted, program, chosen.rounds)
+            batches = loop.abstract(program.abstract_batch())
+            if meanwhile:
+                loop.prepare(state, batches, *others)
+                meanwhile()
+            with device_memory.report_compilation():
+                return loop.peak_memory(state, batches, *others), loop
+        if meanwhile and chosen.nodes == "vmap" and jax.process_count() == 1:
+            assert isinstance(step.lifted, SimulatedFunction)
+            batch = program.step_batch(program.batch_shapes - 1)
+            for phase in sorted(set(phases)):
+                step.lifted.prepare(state, batch, *others, phase=phase)
+            meanwhile()
+        return device_memory.largest_step_bytes(program, phases), None

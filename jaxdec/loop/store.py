@@ -98,8 +98,7 @@ class Store:
         continued = [folder, self.source and self.source.folder]
         model_checks.check(self.run, [each for each in continued if each is not None])
         if tokens := tuning_checks.untrained_tokens(self.run):
-            has_begun = self.source is not None or self._newest() is not None
-            tuning_checks.refuse_untrained(tokens, self.run.program, has_begun=has_begun)
+            tuning_checks.refuse_untrained(tokens, self.run.program, has_begun=not self.is_new)
         if folder is None:
             yield False
             return
@@ -141,6 +140,11 @@ class Store:
         self.run, self.summary = self._with_frozen(folder), summary
         self.records = self.agreed(read_records(folder))
         return True
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the run starts from its initial state, and not from a checkpoint."""
+        return self.source is None and self._newest() is None
 
     def earlier_group(self) -> int | None:
         """Returns `Placement.group` of the run that has saved the newest checkpoint, if any."""

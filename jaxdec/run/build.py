@@ -43,6 +43,7 @@ from jaxdec.run.tasks.objective import WEIGHT, Objective
 from jaxdec.run.tasks.tracing import make_objective
 from jaxdec.run.tasks.used_columns import columns_read
 from jaxdec.topology import isolated
+from jaxdec.xla import compiler
 from jaxdec.xla.cpu import cpu_effort
 from jaxdec.xla.gpu import cudnn
 
@@ -109,6 +110,9 @@ def build(
     # A peer's anchor is on the host, where the initial weights would be one more model.
     is_new = task is None and builtin is not None and config.model.pretrained is None
     defers = _is_sharded(settings) or (is_new and settings.traits.uses_hub)
+    # On an accelerator, the weights are initialized while the step compiles.
+    is_simulated = settings.traits.is_one_program and settings.lift == "simulate"
+    defers |= is_new and is_simulated and checks_memory and not config.model.lora_rank
 
     own_fields = reads.OfTask()
     is_plain = "cpu_rewrites" in settings.disable_passes
@@ -640,24 +644,50 @@ def _place(settings: Settings, devices: Sequence[jax.Device] | None) -> Placemen
     elif settings.lift == "simulate":
         placement = place(1 if settings.is_one_node else settings.nodes, vmapped=settings.vmapped)
         options = communication.single_device_options(settings, placement.platform)
+        options |= _options_for_device(settings.compiler_options, placement)
         return dataclasses.replace(placement, compiler_options=options)
     else:
         mesh = nodes.make_mesh(**sizes.sizes, devices=devices)
         placement = place(settings.nodes, mesh, sizes.batch_axes, vmapped=settings.vmapped)
     options = communication.compiler_options(settings, placement.platform)
     placement = dataclasses.replace(placement, compiler_options=options)
-    if settings.compiler_options is not None:
-        _check_options(settings.compiler_options, placement)
+    if settings.compiler_options is not None and (reason := _refusal(placement)):
+        raise ConfigError(_about_options(settings.compiler_options, reason))
     return placement
 
 
-def _check_options(text: str, placement: Placement) -> None:
-    """Checks that XLA accepts the compiler options in `text`, by compiling a trivial function."""
+def _options_for_device(text: str | None, placement: Placement) -> compiler.Options:
+    """Returns the user's options that apply to a simulation, whose config may be meant for a mesh.
+
+    Raises:
+      ConfigError: XLA refuses an option whose name says that it is for this platform.
+    """
+    found = {}
+    for name, value in compiler.parse(text).items():
+        if (platform := compiler.platform_of(name)) not in (None, placement.platform):
+            continue
+        reason = _refusal(dataclasses.replace(placement, compiler_options={name: value}))
+        if reason is None:
+            found[name] = value
+        elif platform:
+            raise ConfigError(_about_options(text, reason))
+        else:  # Many options of TPUs do not name their platform.
+            warn(f"{_about_options(text, reason)}; this {placement.platform} ignores {name}")
+    return found
+
+
+def _refusal(placement: Placement) -> str | None:
+    """Returns why XLA refuses a placement's compiler options, by compiling a trivial function."""
     number = placement.abstract(np.zeros([], np.float32))
     try:
         placement.lift(lambda x: x, donate_argnums=()).lower(number).compile()
     except jax.errors.JaxRuntimeError as error:
-        raise ConfigError(
-            f"config.compiler_options={text!r}: {str(error).splitlines()[0]}; use options that "
-            f"XLA supports in jaxlib {jax.lib.__version__}"
-        ) from error
+        return str(error).splitlines()[0]
+    return None
+
+
+def _about_options(text: str | None, reason: str) -> str:
+    return (
+        f"config.compiler_options={text!r}: {reason}; use options that XLA supports in jaxlib "
+        f"{jax.lib.__version__}"
+    )

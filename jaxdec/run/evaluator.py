@@ -5,7 +5,7 @@ import copy
 import dataclasses
 import functools
 import itertools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import jax
@@ -72,6 +72,21 @@ class Evaluator:
             rows += -rows % self._batch_shards
             batch = jax.tree.map(lambda x: x.update(shape=(rows, *x.shape[1:])), self._microbatch)
         return self._evaluation({}).lower(state.params, state.statistics, batch)
+
+    def programs(self) -> Iterator[jax.stages.Lowered]:
+        """Lowers what the first evaluation on one accelerator would compile.
+
+        Only the evaluations of a model without frozen parameters share their programs.
+        """
+        program, state = self.program, self.program.abstract_state()
+        if jax.tree.leaves(program.model.frozen):
+            return
+        evaluation = self.create()
+        if program.recalibrate_batches:
+            batch = program.placement.abstract(self._microbatch)
+            yield evaluation.lower_recalibration(state.statistics, batch)
+        weights = jax.eval_shape(program.node_weights, state)
+        yield from evaluation.programs(state.params, state.statistics, weights)
 
     @functools.cached_property
     def rows(self) -> int:
@@ -223,11 +238,12 @@ class Evaluator:
             pooling=self._kinds.pooling,
         )
         is_plain = make in (Evaluation, SmallEvaluation) and placement.mesh is None
-        if not is_plain or recalibration or jax.tree.leaves(program.model.frozen):
+        if not is_plain or jax.tree.leaves(program.model.frozen):
             return evaluation
         options = repr(placement), node_metrics, program.pushes, repr(settings.config.scored_nodes)
-        key = make, *options, self._kinds.pooling, jax.config.values["jax_default_device"]
+        device = jax.config.values["jax_default_device"]
+        key = make, *options, bool(recalibration), self._kinds.pooling, device
         # The earlier one has the compiled functions.
         earlier = copy.copy(self.shared.setdefault(key, evaluation))
-        earlier.test_sets = evaluation.test_sets
+        earlier.test_sets, earlier.recalibration = evaluation.test_sets, recalibration
         return earlier

@@ -1,4 +1,4 @@
-"""Initializes a model's parameters under `jax.jit`, so that each device creates only its shards."""
+"""Initializes a model that has only shapes. Under `jax.jit`, a device creates only its shards."""
 
 import jax
 import jax.numpy as jnp
@@ -9,6 +9,13 @@ from jaxdec.distributed.placement import Placement
 from jaxdec.gossip import wire
 from jaxdec.models.pure import Pure
 from jaxdec.xla.calls import determinism
+
+
+def params_on_host(model: Pure) -> PyTree:
+    """Returns one node's parameters. Unlike one program for all, layers of one shape share code."""
+    assert model.initialize is not None
+    params = jax.device_get(model.initialize()[0])
+    return jax.tree.map(lambda x, like: x.astype(like.dtype, copy=False), params, model.params)
 
 
 def params_initializer(model: Pure, placement: Placement, specs: PyTree) -> jax.stages.Wrapped:

@@ -22,7 +22,7 @@ from jaxdec.models.gpt import Origin
 from jaxdec.models.pure import Pure
 from jaxdec.run import packed_state
 from jaxdec.run.compiled_step import TrainStep
-from jaxdec.run.initialization import frozen_initializer, params_initializer
+from jaxdec.run.initialization import frozen_initializer, params_initializer, params_on_host
 from jaxdec.run.node_step import NodeStep, OverlappedGossip, make_node_step
 from jaxdec.run.optimizer import clocks
 from jaxdec.run.optimizer.algorithm import Algorithm, averages_gradients
@@ -96,13 +96,16 @@ class Program:
     @property
     def mesh_objective(self) -> MeshObjective:
         """The model and loss as a pure function, adapted to inputs that are sharded on a mesh."""
-        is_on_one_gpu = self.placement.mesh is None and self.placement.platform == "gpu"
+        mesh = self.placement.mesh
+        is_on_one_gpu = (mesh is None or mesh.size == 1) and self.placement.platform == "gpu"
+        # A deterministic program has no Triton kernels, and so none that computes the odds.
+        may_fuse = is_on_one_gpu and not self.settings.deterministic
         return MeshObjective(
             **vars(self.objective),
             gathers=self.gossip.specs is not None and self.settings.mesh.model_parallel == "fsdp",
             specs=self.gossip.specs,
             disable_passes=self.settings.disable_passes,
-            fuses_loss=is_on_one_gpu and fused_loss.PASS not in self.settings.disable_passes,
+            fuses_loss=may_fuse and fused_loss.PASS not in self.settings.disable_passes,
         )
 
     @property
@@ -197,11 +200,22 @@ class Program:
                 statistics = scale_state.carried_over(first, statistics)
         else:
             statistics = self.placement.spread(self.objective.initial_statistics)
-            if self.model.initialize is None:
-                params = self.placement.spread(self.model.params, specs)
-            else:
+            if self.initializes_in_place:
                 params = params_initializer(self.model, self.placement, specs)()
+            else:
+                params = self.placement.spread(self.initial_params, specs)
         return params, statistics
+
+    @property
+    def initializes_in_place(self) -> bool:
+        """Whether the initial weights stay off the host, as those of shards and of peers must."""
+        is_whole = self.gossip.specs is None and not self.settings.traits.uses_hub
+        return self.model.initialize is not None and not is_whole
+
+    @functools.cached_property
+    def initial_params(self) -> PyTree:
+        """One node's initial parameters, which this computes if the model has only their shapes."""
+        return self.model.params if self.model.initialize is None else params_on_host(self.model)
 
     def train_step(self) -> TrainStep:
         """Returns the step for all nodes: `(state, batch, phase=) -> (state, metrics)`."""
@@ -336,7 +350,7 @@ class Program:
         the devices. In that case, the only function is the optimizer's initializer.
         """
         model, placement, lowered = self.model, self.placement, {}
-        if model.initialize is not None:
+        if self.initializes_in_place:
             specs = self.state_specs.params
             lowered["parameters"] = params_initializer(model, placement, specs).lower()
             if jax.tree.leaves(model.frozen):

@@ -239,6 +239,15 @@ def for_mesh(
     return cache.reconcile(found) if platform == "gpu" else found
 
 
+def platform_of(option: str) -> str | None:
+    """Returns the platform that an option's name begins with, if it has one.
+
+    >>> platform_of("xla_gpu_autotune_level"), platform_of("xla_disable_hlo_passes")
+    ('gpu', None)
+    """
+    return next((x for x in ("cpu", "gpu", "tpu") if option.startswith(f"xla_{x}_")), None)
+
+
 def parse(overrides: str | None) -> Options:
     """Returns the options in the text "name=value,name=value". Values are JSON or plain text.
 

@@ -113,6 +113,7 @@ def test_a_mask_is_not_blamed(mask, first, second, remedy):
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "complex64"])
 @pytest.mark.parametrize("value", [-3, -np.inf, np.nan])
 def test_hosts_and_accelerators_find_the_same_largest_entry(value, dtype):
-    x = np.array([1, value, 2]).astype(dtype)
-    found = [float(f(x)) for f in (divergence._largest, divergence._largest_on_device)]
-    np.testing.assert_array_equal(found, abs(value))
+    x = np.array([[1, 0], [value, 0], [2, 0]]).astype(dtype)
+    shards = [(x, None), (x, np.array([True, False, True])), (x, np.zeros(3, bool))]
+    for found in [divergence._largest(*x) for x in shards], divergence._largest_on_device(shards):
+        np.testing.assert_array_equal(found, [abs(value), 2, 0])

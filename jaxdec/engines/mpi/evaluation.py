@@ -45,7 +45,7 @@ class MpiEvaluation(Evaluation):
         first = jax.tree.leaves(params)[0]
         if id(first) not in self._means:
             mean, statistics = _average(self._world, (params, statistics))
-            if self._recalibration:  # Each process may have other batches.
+            if self.recalibration:  # Each process may have other batches.
                 own = self.recalibrate(*self._place((mean, statistics)))
                 statistics = _average(self._world, jax.tree.map(lambda x: x[None], own))
             self._means[id(first)] = mean, statistics

@@ -28,7 +28,7 @@ class PeerEvaluation(Evaluation):
     def mean_model(
         self, params: PyTree, statistics: PyTree, weights: jax.Array | None = None
     ) -> tuple[PyTree, PyTree]:
-        if self._recalibration:
+        if self.recalibration:
             return super().mean_model(params, statistics, weights)
         return jax.tree.map(lambda x: np.array(uncached_to_host(x)[0]), (params, statistics))
 
@@ -43,7 +43,7 @@ class PeerEvaluation(Evaluation):
         statistics: PyTree,
         frozen: PyTree,
     ) -> dict[str, np.ndarray]:
-        if self._recalibration:
+        if self.recalibration:
             found = super()._evaluate(batches, mean, params, statistics, frozen)
             return {name: x for name, x in found.items() if not name.endswith("_node_mean")}
         scores = []

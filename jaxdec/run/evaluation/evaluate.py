@@ -75,7 +75,7 @@ class Evaluation:
         self._node_metrics = node_metrics
         self._placement, self._at_step = placement, objective.at_step
         self.test_sets = batches if isinstance(batches, Mapping) else {"": batches}
-        self._recalibration = recalibration
+        self.recalibration = recalibration
         self._unread_state = functools.partial(unread_state, objective)
         self._model, self._specs, self._frozen_specs = objective.pure, specs, frozen_specs
 
@@ -161,7 +161,7 @@ class Evaluation:
     def recalibrate(self, params: PyTree, statistics: PyTree) -> PyTree:
         """Recomputes one model's batch statistics by forward passes on some training batches."""
         placement = self._placement
-        if self._recalibration is None or not (batches := self._recalibration()):
+        if self.recalibration is None or not (batches := self.recalibration()):
             return statistics
 
         def update(old: PyTree, stacked: PyTree) -> PyTree:
@@ -195,6 +195,40 @@ class Evaluation:
             "node scores": self._node_scores.lower(params, statistics, frozen, *same_batch),
             "consensus distance": self._distance.lower(params, mean[0]),
         }
+
+    def programs(
+        self, params: PyTree, statistics: PyTree, weights: jax.Array | None
+    ) -> Iterator[jax.stages.Lowered]:
+        """Lowers what a call with such arguments runs on one accelerator, the slowest first.
+
+        It leaves out nodes' own test sets, and those whose examples take time to read.
+        """
+        placement, number = self._placement, np.uint32(0)
+        mean = placement.abstract_shared((self._model.params, self._model.statistics))
+        frozen = self._at_step(self._frozen, np.int32(0))
+        for batch in self._example_batches():
+            if self._node_metrics == "own" and placement.vmapped is not False:
+                yield self._node_scores.lower(params, statistics, frozen, batch, number)
+            yield self._scores.lower(*mean, frozen, batch, number)
+        if self.recalibration is not None:
+            yield self._for_each_node.lower(mean[1])
+            yield self._mean_statistics.lower(statistics)
+        yield self._mean.lower(params, statistics, weights)
+        is_known = weights is None and self.test_sets
+        yield self._distance.lower(params, mean[0] if is_known else None)
+
+    def lower_recalibration(self, statistics: PyTree, batch: PyTree) -> jax.stages.Lowered:
+        """Lowers a forward pass of `recalibrate`, for the statistics and batches of all nodes."""
+        params = self._placement.abstract_shared(self._model.params)
+        return self._recalibrate.lower(params, statistics, self._frozen, batch)
+
+    def _example_batches(self) -> Iterator[PyTree]:
+        """Yields the first batch of each test set in memory, and the last, which may be smaller."""
+        for batches in self.test_sets.values():
+            if isinstance(batches, list):
+                yield from batches[:1] + batches[-1:]
+            elif isinstance(batches, InOrder) and len(batches) and not batches.is_on_demand:
+                yield from batches.only([0, len(batches) - 1])
 
     def __call__(
         self, params: PyTree, statistics: PyTree, step: int = 0, weights: jax.Array | None = None

@@ -4,7 +4,7 @@ import collections
 import contextlib
 import functools
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -63,6 +63,16 @@ class SmallEvaluation(evaluate.Evaluation):
                 others = np.uint32(0), np.int32(0), weights
                 self._program.prepare(params, statistics, self._frozen, self._first_batch(), others)
 
+    def programs(
+        self, params: PyTree, statistics: PyTree, weights: jax.Array | None
+    ) -> Iterator[jax.stages.Lowered]:
+        batches, others = list(self._example_batches()), (np.uint32(0), np.int32(0), weights)
+        if batches and self._merges():
+            for batch in batches:
+                yield self._program.lower(params, statistics, self._frozen, batch, others)
+        else:
+            yield from super().programs(params, statistics, weights)
+
     def start(
         self, params: PyTree, statistics: PyTree, step: int, weights: jax.Array | None
     ) -> Callable[[], Scores]:
@@ -95,7 +105,7 @@ class SmallEvaluation(evaluate.Evaluation):
 
     def _merges(self) -> bool:
         """Returns whether there are test batches, and one program can evaluate each."""
-        if self._recalibration or any(isinstance(x, OwnTests) for x in self.test_sets.values()):
+        if self.recalibration or any(isinstance(x, OwnTests) for x in self.test_sets.values()):
             return False
         if self._can_merge is None:
             batch = self._first_batch()

@@ -1,6 +1,7 @@
 """Compiles programs for an accelerator in other threads, while it runs earlier ones."""
 
 import functools
+from collections.abc import Callable
 from concurrent import futures
 
 import jax
@@ -19,8 +20,7 @@ class BackgroundCompiler:
     def start(self, lowered: jax.stages.Lowered) -> None:
         """Starts to compile a program, unless an equal one is under way."""
         if (key := internals.program_key(lowered)) not in self._started:
-            device = jax.config.values["jax_default_device"]
-            self._started[key] = _threads().submit(_compile, lowered, device)
+            self._started[key] = submit(functools.partial(_compile, lowered))
 
     def wait(self) -> None:
         """Waits for all programs, so that a call does not compile one of them again."""
@@ -28,9 +28,24 @@ class BackgroundCompiler:
             futures.wait([self._started.popitem()[1]])
 
 
-def _compile(lowered: jax.stages.Lowered, device: jax.Device | None) -> None:
-    with jax.default_device(device):  # Each thread has its own, and the cache depends on it.
-        lowered.compile()
+def submit[T](f: Callable[[], T]) -> futures.Future[T]:
+    """Calls `f` in another thread, with those settings of this one on which a program depends."""
+    names = "jax_default_device", "jax_enable_x64", "jax_threefry_partitionable"
+    device, x64, is_partitionable = (jax.config.values[name] for name in names)
+
+    def call() -> T:
+        with (
+            jax.default_device(device),
+            jax.enable_x64(x64),
+            jax.threefry_partitionable(is_partitionable),
+        ):
+            return f()
+
+    return _threads().submit(call)
+
+
+def _compile(lowered: jax.stages.Lowered) -> None:
+    lowered.compile()
 
 
 @functools.cache

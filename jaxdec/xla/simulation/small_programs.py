@@ -39,12 +39,16 @@ class SmallProgram:
         if self._is_cpu:
             self._for_cpu(arguments)
         else:
-            self._background.start(self._jitted.lower(*arguments))
+            self._background.start(self.lower(*arguments))
+
+    def lower(self, *arguments: Any) -> jax.stages.Lowered:
+        """Lowers the function as a call on an accelerator does."""
+        return self._jitted.lower(*arguments)
 
     def compiled(self, *arguments: Any) -> jax.stages.Compiled:
         """Returns the executable that a call with such arguments runs."""
         program = self._for_cpu(arguments)
-        return self._jitted.lower(*arguments).compile() if program is None else program.result()
+        return self.lower(*arguments).compile() if program is None else program.result()
 
     def __call__(self, *arguments: Any) -> Any:
         """Starts the function, and returns its results without waiting for them."""
