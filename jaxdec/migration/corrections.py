@@ -1,6 +1,6 @@
-"""Keeps runs from before the corrections of 0.12 and 0.13 apart from corrected ones."""
+"""Keeps runs from before a correction of their steps or scores apart from corrected ones."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from jaxdec import storage
 from jaxdec.config import factories
@@ -14,7 +14,10 @@ from jaxdec.workdir.state import NODE
 # A run that a correction concerns writes this file when it begins or first continues. That tells
 # a table, which builds no models, about the older runs in the same row.
 FILE = "corrections.json"
-_OF_STEPS = {"unequal shares", "the nodes' noise"}  # The others change how a model is scored.
+# This correction came after 0.13, and the others with 0.12. A run that has had it from its first
+# step lists it under "from_start".
+_MASKS = "the layers' random numbers"
+_OF_STEPS = {"unequal shares", "the nodes' noise", _MASKS}  # The others change a model's scores.
 
 
 def of_run(run: Run) -> list[str]:
@@ -33,6 +36,7 @@ def of_run(run: Run) -> list[str]:
         "unequal shares": has_shares and (named.gossips or named.delayed),
         "recalibration": program.recalibrate_batches and (is_default or not settings.model_name),
         "the nodes' noise": (has_noise and named.is_method) or program.objective.advanced_keys,
+        _MASKS: program.objective.draws_from_rngs,
     }
     return [name for name in applies if applies[name]]
 
@@ -49,34 +53,51 @@ def curves(run: Run) -> tuple[str, ...]:
     return *trained, *(x + name for x in prefixes for name in run.evaluator.other_than_means)
 
 
-def is_old(folder: storage.Path) -> bool:
-    """Returns whether `folder` holds a run that began before the corrections."""
+def is_old(folder: storage.Path, found: Collection[str] = ()) -> bool:
+    """Returns whether the run in `folder` began before 0.12, or before a correction in `found`."""
+    lacks_masks = _MASKS in found and _MASKS not in _noted(folder, "from_start")
+    if lacks_masks and (folder / "fingerprint.json").exists():  # A new run writes `FILE` first.
+        return True
     return workdir.has_begun(folder) and predates_descriptions(folder)
 
 
-def outdated(row: Sequence[storage.Path]) -> list[storage.Path]:
-    """Returns the old runs among some that differ only in their seed, if a correction applies."""
-    return list(filter(is_old, row)) if any((x / FILE).exists() for x in row) else []
+def followed(folder: storage.Path) -> tuple[bool, list[str]]:
+    """Returns a value that differs between runs from before and after a correction."""
+    is_corrected = not is_old(folder) and bool(set(_noted(folder, "corrected")) - {_MASKS})
+    return is_corrected, _noted(folder, "from_start")
+
+
+def outdated(row: Sequence[storage.Path]) -> dict[storage.Path, set[str]]:
+    """Returns the old runs among a row's seeds, each with the corrections of that row."""
+    found = {name for x in row for name in _noted(x, "corrected")}
+    return {x: found for x in row if found and is_old(x, found)}
 
 
 def note(found: list[str], folder: storage.Path) -> bool:
     """Writes `FILE`. Returns whether the run's earlier scores have now become outdated."""
-    if not found or (folder / FILE).exists():
+    noted = _noted(folder, "corrected")
+    if not (new := [name for name in found if name not in noted]):
         return False
-    workdir.write_json(folder / FILE, {"corrected": found})
-    if was_old := is_old(folder):
+    missed = [name for name in new if is_old(folder, [name])]
+    from_start = _noted(folder, "from_start") + [x for x in new if x == _MASKS and x not in missed]
+    workdir.write_json(folder / FILE, {"corrected": noted + new, "from_start": from_start})
+    if missed:
         print_warning(
-            f"{folder} began before jaxdec 0.12 corrected {' and '.join(found)}, and continues by "
+            f"{folder} began before jaxdec corrected {' and '.join(missed)}, and continues by "
             "today's rules; use another workdir for a run that follows only these"
         )
-    return was_old and not _OF_STEPS.issuperset(found)
+    return not _OF_STEPS.issuperset(missed)
 
 
-def set_aside(folder: storage.Path) -> None:
-    """Moves a study's run out of the way if it is old, so that it is trained again."""
-    if not is_old(folder):
+def _noted(folder: storage.Path, entry: str) -> list[str]:
+    return workdir.read_or_empty(folder / FILE).get(entry, [])
+
+
+def set_aside(folder: storage.Path, found: Collection[str]) -> None:
+    """Moves a study's run out of the way if it `is_old`, so that it is trained again."""
+    if not is_old(folder, found):
         return
-    outdated = f"{folder} began before jaxdec 0.12 corrected its steps or scores"
+    outdated = f"{folder} began before jaxdec corrected its steps or scores"
     if storage.is_remote(folder):  # A bucket cannot move a folder atomically.
         raise ConfigError(f"{outdated}; move it away, and repeat the command")
     aside = folder.parent / "outdated" / folder.name

@@ -16,7 +16,9 @@ from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.models.adapters import container, flax_linen, flax_nnx, pytree
 from jaxdec.models.adapters.base import Adapter, Use, as_filter, by_name, is_array, with_key_data
+from jaxdec.models.gpt import Gpt
 from jaxdec.models.sharding import Annotation, read_annotations
+from jaxdec.models.transformer import Transformer
 
 
 class Pure(NamedTuple):
@@ -71,9 +73,22 @@ class Pure(NamedTuple):
 
 
 def outputs(module: Any, inputs: Any, key: jax.Array | None, **keywords: Any) -> Any:
-    """Calls a module, passing `key` as `rngs` if there is a key and the module accepts one."""
-    needs_key = key is not None and "rngs" in inspect.signature(type(module).__call__).parameters
-    return module(inputs, rngs=key, **keywords) if needs_key else module(inputs, **keywords)
+    """Calls a module, with random streams as `rngs` if there is a key and the module takes them.
+
+    Flax's layers would all draw the same numbers from a plain key. Only the built-in models get
+    one, because they split it among their layers.
+    """
+    call = type(module).__call__
+    if key is None or "rngs" not in inspect.signature(call).parameters:
+        return module(inputs, **keywords)
+    splits_key = call in (Gpt.__call__, Transformer.__call__)
+    return module(inputs, rngs=key if splits_key else nnx.Rngs(key_of_rngs(key)), **keywords)
+
+
+@jax.jit
+def key_of_rngs(key: jax.Array) -> jax.Array:
+    """Returns a key that differs from those of a module's own streams, which count from 0."""
+    return jax.random.fold_in(key, 2**31 - 1)
 
 
 def take_apart(

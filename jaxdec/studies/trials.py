@@ -88,8 +88,8 @@ class Trial:
             jax.clear_caches()  # The user's jitted functions have kept traces of the former state.
             self.memo.clear()
             run = self.experiment().build(processes, self.folder, template_run, self.memo)
-        if (folder := self.folder) is not None and corrections.of_run(run):
-            processes.on_first(lambda: corrections.set_aside(folder), ConfigError)
+        if (folder := self.folder) is not None and (found := corrections.of_run(run)):
+            processes.on_first(lambda: corrections.set_aside(folder, found), ConfigError)
         self.when_built()
         return dataclasses.replace(run, draws_plots=False, is_ongoing=self.is_ongoing)
 

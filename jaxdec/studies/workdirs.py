@@ -117,18 +117,20 @@ def outcomes(folder: storage.Path, entries: Sequence[Entry]) -> dict[str, list[O
     return found
 
 
-def uncorrected_workdirs(folder: storage.Path, entries: Iterable[Entry]) -> list[storage.Path]:
-    """Returns the workdirs that began before a correction which concerns their row."""
+def uncorrected_workdirs(
+    folder: storage.Path, entries: Iterable[Entry]
+) -> dict[storage.Path, set[str]]:
+    """Returns the workdirs that began before a correction, with those that concern their row."""
     seeds = collections.defaultdict(list)
     for entry in (x for x in entries if "folder" in x):
         seeds[entry["label"], repr(entry["settings"])].append(folder / entry["folder"])
-    return [path for row in seeds.values() for path in corrections.outdated(row)]
+    return {path: x for row in seeds.values() for path, x in corrections.outdated(row).items()}
 
 
 def mark_edited_runs(folder: storage.Path) -> dict[str, list[Outcome]]:
     """Reads the runs of a current index, and marks the labels of those whose code was edited."""
     index = _read_json(folder / INDEX)
-    old = uncorrected_workdirs(folder, index["runs"])
+    old = list(uncorrected_workdirs(folder, index["runs"]))
     found = outcomes(folder, [_checked(folder, entry, old) for entry in index["runs"]])
     edited = edits.Edits(index.get("files", {}))
     if not edited.paths:
@@ -151,7 +153,7 @@ def _checked(folder: storage.Path, entry: Entry, old: Sequence[storage.Path]) ->
     if "folder" in entry and folder / entry["folder"] in old:
         warn(
             f"{folder / entry['folder']} is outdated and counts as unfinished, because it began "
-            "before jaxdec 0.12 corrected its steps or scores; repeat the study's command"
+            "before jaxdec corrected its steps or scores; repeat the study's command"
         )
         return entry | {rows.OUTDATED: "it began before a correction"}
     if "config" not in entry or entry[rows.OUTDATED]:
@@ -183,8 +185,10 @@ def read(folders: Sequence[storage.Path]) -> dict[str, list[Outcome]]:
     groups: list[tuple[_Described, dict[str, Outcome]]] = []
     for folder in (each for each in found if each not in studies):
         run = read_run(folder)
-        is_corrected = (folder / corrections.FILE).exists() and not corrections.is_old(folder)
-        config = run.config.to_dict() | {"seed": None, corrections.FILE: is_corrected}
+        config = run.config.to_dict() | {
+            "seed": None,
+            corrections.FILE: corrections.followed(folder),
+        }
         identity = config, _read_json(folder / fingerprint.FILE)
         for other, members in groups:
             if _differ_only_in_seed(other, identity) and all(

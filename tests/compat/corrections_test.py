@@ -1,4 +1,4 @@
-"""A run from before a correction of 0.12 continues and says so, and a study repeats it."""
+"""A run from before a correction continues and says so, and a study repeats it."""
 
 import json
 import pathlib
@@ -9,6 +9,7 @@ import sys
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 
 import jaxdec
 from jaxdec.errors import TrainingInterruptedError
@@ -121,3 +122,43 @@ def test_a_sweep_leaves_out_an_old_run_and_repeats_it(tmp_path, monkeypatch):
     assert sweep().stderr.count("so it is repeated") == 2
     assert finished() == [0, 1]
     assert not any(map(corrections.is_old, (first, second)))
+
+
+class Dropping(nnx.Module):
+    def __init__(self, rate):
+        self.drop, self.head = nnx.Dropout(rate), nnx.Linear(1, 2, rngs=nnx.Rngs(0))
+
+    def __call__(self, x, rngs=None):
+        return self.head(self.drop(x, rngs=rngs))
+
+
+LABELLED = {"inputs": ROWS[:, None], "labels": np.zeros(16, np.int32)}
+
+
+@pytest.mark.parametrize(("rate", "expected"), [(0.0, []), (0.5, ["the layers' random numbers"])])
+def test_the_masks_concern_a_model_that_draws_from_rngs(rate, expected):
+    run = arguments.parse(Dropping(rate), jaxdec.make_loss(), train=LABELLED, batch_size=8).build()
+    assert corrections.of_run(run) == expected
+
+
+@pytest.mark.slow
+def test_a_run_with_one_mask_shares_no_row_with_corrected_ones(tmp_path, capsys):
+    def compare():
+        fields = dict(train=LABELLED, nodes=2, batch_size=4, steps=1, seeds=2, verbose=False)
+        fields["variants"] = {"Ours": dict(optimizer=optax.sgd(0.1))}
+        jaxdec.compare(Dropping(0.5), jaxdec.make_loss(), workdir=tmp_path, **fields)
+
+    compare()
+    row = first, _ = sorted(x.parent for x in tmp_path.rglob(corrections.FILE))
+    assert not corrections.outdated(row)
+    assert len(workdirs.read(row)) == 1
+    [found] = json.loads((first / corrections.FILE).read_text())["corrected"]
+    (first / corrections.FILE).unlink()
+    for _ in "as 0.13 left it", "after it has continued":
+        assert list(corrections.outdated(row)) == [first]
+        assert len(workdirs.read(row)) == 2
+        assert not corrections.note([found], first)
+    assert capsys.readouterr().err.count(f"began before jaxdec corrected {found}") == 1
+    compare()
+    assert capsys.readouterr().err.count("so it is repeated") == 1
+    assert not corrections.outdated(row)

@@ -1,7 +1,9 @@
 """The built-in loss reads labels as classes, or refuses them."""
 
+import jax
 import numpy as np
 import pytest
+from flax import nnx
 from scipy.special import log_softmax
 
 import jaxdec
@@ -42,3 +44,18 @@ def test_a_fraction_is_no_class():
     assert np.isnan(scores(LABELS + 0.5)[0])
     with pytest.raises(jaxdec.data.DataError, match="labels has fractions"):
         jaxdec.data.ArrayExamples(LOGITS, LABELS + 0.5)
+
+
+def test_each_layer_that_is_passed_rngs_draws_its_own_mask():
+    class Net(nnx.Module):
+        def __init__(self):
+            self.drop, self.own = nnx.Dropout(0.5), nnx.Dropout(0.5, rngs=nnx.Rngs(0))
+
+        def __call__(self, x, rngs=None):
+            return self.own(self.drop(self.drop(x, rngs=rngs), rngs=rngs))
+
+    net = Net()
+    net.w = nnx.Param(np.ones((), "f"))
+    pure = jaxdec.models.take_apart(net)
+    kept, _ = pure.apply(pure.params, pure.statistics, np.ones(10_000), key=jax.random.key(0))
+    assert np.mean(kept != 0) == pytest.approx(0.5**3, abs=0.02)

@@ -66,7 +66,8 @@ def make_loss(
 ) -> Callable[..., tuple[jax.Array, dict[str, jax.Array]]]:
     """Returns a mean cross-entropy loss for batches with "inputs" and "labels".
 
-    The labels are the numbers of classes, and may have a last axis of size 1.
+    The labels are the numbers of classes, and may have a last axis of size 1. If the model's
+    `__call__` has a parameter `rngs`, it gets an `nnx.Rngs` in training.
 
     Training differentiates the label-smoothed loss, but reports the loss without smoothing. If the
     logits of a `Gpt` would take much memory, they are computed for a few sequence positions at a

@@ -64,6 +64,7 @@ class Objective:
         depends, such as a codebook or a recurrent carry. BatchNorm's is not among them.
       without_batches: The names of the state that no batch enters, such as an average of weights.
       advanced_keys: The names of the random keys and seeds in the state that training advances.
+      draws_from_rngs: Whether the model draws from the `rngs` that `make_loss` passes to it.
       conjugates: Whether the optimizer expects the conjugate of a complex gradient.
       has_infinite: Whether the trained parameters begin with infinite entries.
       product_dtypes: The names of the dtypes that matrix products and convolutions take.
@@ -85,6 +86,7 @@ class Objective:
     learned: frozenset[str] = frozenset()
     without_batches: frozenset[str] = frozenset()
     advanced_keys: frozenset[str] = frozenset()
+    draws_from_rngs: bool = False
     conjugates: bool = False
     has_infinite: bool = False
     product_dtypes: frozenset[str] = frozenset()

@@ -13,7 +13,7 @@ import flax.linen as nn
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jaxdec._typing import PyTree
 from jaxdec.distributed.placement import to_host
@@ -263,7 +263,18 @@ def _inspect_loss(found: Objective, batch: PyTree) -> Objective:
         learned=learned_state.find(jaxpr, value, changes, examples),
         without_batches=learned_state.without_batches(jaxpr, changes, examples),
         advanced_keys=frozenset(name for name in seeds if kept[name] is not old[name]),
+        draws_from_rngs=_draws_from_rngs(jaxpr),
     )
+
+
+def _draws_from_rngs(jaxpr: Jaxpr) -> bool:
+    """Returns whether a result depends on a call of `models.pure.key_of_rngs`."""
+
+    def creates(equation: JaxprEqn) -> bool:
+        is_named = internals.params_of(equation).get("name") == "key_of_rngs"
+        return is_named or any(map(creates, jaxprs.inner_of(equation)))
+
+    return any(map(creates, jaxpr.eqns)) and any(map(creates, internals.dce_jaxpr(jaxpr)[0].eqns))
 
 
 def _check_overwriting(found: Objective, batch: PyTree) -> None:
