@@ -96,8 +96,7 @@ class Program:
     @property
     def mesh_objective(self) -> MeshObjective:
         """The model and loss as a pure function, adapted to inputs that are sharded on a mesh."""
-        mesh = self.placement.mesh
-        is_on_one_gpu = (mesh is None or mesh.size == 1) and self.placement.platform == "gpu"
+        is_on_one_gpu = self.placement.mesh is None and self.placement.platform == "gpu"
         # A deterministic program has no Triton kernels, and so none that computes the odds.
         may_fuse = is_on_one_gpu and not self.settings.deterministic
         return MeshObjective(

@@ -1,5 +1,6 @@
 """On a GPU, a language model stores its logits in the compute dtype, and rarely reads them."""
 
+import dataclasses
 import math
 import re
 
@@ -7,14 +8,15 @@ import pytest
 
 from configs import llama_20m
 from jaxdec.planning.audit import AHEAD_OF_TIME, build_for, targets
+from jaxdec.run.program import Program
 from tests.support.cuda_steps import as_in_training  # noqa: F401
 
 pytestmark = pytest.mark.cuda
 
 
-def test_in_the_plain_form_no_kernel_writes_float32_logits_or_one_hot_labels():
+def test_no_kernel_writes_float32_logits_or_one_hot_labels():
     config = llama_20m.get_config("1")
-    config.update(batch_size=16, model={"layers": 1}, disable_passes="fused_loss")
+    config.update(batch_size=16, model={"layers": 1})
     run = build_for(config, targets.find("cuda:h200:1x1"))
     text = run.program.lower(0).compile(compiler_options=AHEAD_OF_TIME["cuda"]).as_text()
     results = " ".join(re.findall(r" = (.*) (?:fusion|custom-call)\(", text))
@@ -29,7 +31,10 @@ def test_in_the_plain_form_no_kernel_writes_float32_logits_or_one_hot_labels():
     } == {"bf16"}
 
 
-def test_eight_simulated_llamas_pass_over_their_logits_four_times():
+def test_eight_simulated_llamas_pass_over_their_logits_four_times(monkeypatch):
+    of_mesh = Program.mesh_objective.fget  # Only a mesh can hold a GPU that this machine lacks.
+    as_simulated = property(lambda x: dataclasses.replace(of_mesh(x), fuses_loss=True))
+    monkeypatch.setattr(Program, "mesh_objective", as_simulated)
     config = llama_20m.get_config("8")
     config.model.layers = 1
     run = build_for(config, targets.find("cuda:h200:1x1"))
