@@ -140,7 +140,8 @@ def non_finite(state: Any, scored: np.ndarray | None = None) -> NonFinite:
     by_device: dict[jax.Device, list[tuple[str, _Shard]]] = collections.defaultdict(list)
     for name, x in arrays.items():
         for data, rows in _own_shards(x, scored):
-            if isinstance(data, jax.Array) and (device := [*data.devices()][0]).platform != "cpu":
+            [device] = data.devices() if isinstance(data, jax.Array) else [None]
+            if device is not None and device.platform != "cpu":
                 by_device[device].append((name, (data, rows)))
             else:  # NumPy reads it in place, and nothing has to be compiled.
                 largest[name].append(_largest(np.asarray(data), rows))
