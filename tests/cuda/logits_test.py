@@ -39,7 +39,10 @@ def test_eight_simulated_llamas_pass_over_their_logits_four_times(monkeypatch):
     config.model.layers = 1
     run = build_for(config, targets.find("cuda:h200:1x1"))
     text = run.program.lower(0).compile({"xla_gpu_autotune_level": 0}).as_text()
-    vocabulary, weights = config.data.vocabulary, 8 * config.data.vocabulary * config.model.width
+    vocabulary, weights = (
+        config.data.vocabulary,
+        8 * config.data.vocabulary * (config.model.width + 8),
+    )
 
     def logits_in(types):
         arrays = re.findall(r"(\w+)\[([\d,]+)", types)

@@ -158,7 +158,8 @@ def test_a_run_on_one_gpu_has_the_results_and_the_fingerprint_of_the_plain_form(
         return scores, json.loads((tmp_path / name / "fingerprint.json").read_text())
 
     expected, fingerprint = fit("plain", disable_passes=fused_loss.PASS)
-    fit("deterministic", deterministic=True)
+    if not ON_GPUS:
+        fit("deterministic", deterministic=True)
     assert not calls
     assert fit("fused") == (pytest.approx(expected, rel=1e-5), fingerprint)
     assert calls

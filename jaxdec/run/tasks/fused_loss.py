@@ -30,6 +30,7 @@ is_used = jax.make_user_context(False)
 MIN_LOGITS, MIN_CLASSES_PER_FEATURE = 2**22, 8
 # float32 and bfloat16 end at e^88. The rest is room for sums, and for products with the weights.
 MAX_LOSS = 55.0
+_EXTRA_FEATURES = 8  # Rows stay aligned to 16 bytes, which fast matrix products need.
 
 # Of the output layer, the features and the labels. It has the keys "smoothed" and "accuracy".
 Plain = Callable[[jax.Array, jax.Array, jax.Array], chunked.Sums]
@@ -115,11 +116,12 @@ def _from_odds(
 ) -> tuple[_Result, jax.Array]:
     """Returns the result of this module's form, and whether it holds."""
     product = functools.partial(jnp.dot, preferred_element_type=jnp.float32)
+    extended_head = jnp.pad(head, ((0, 0), (0, _EXTRA_FEATURES)), constant_values=1)
 
     def add_chunk(d_head: Any, chunk: tuple[jax.Array, jax.Array]) -> Any:
         # XLA fuses nothing into a product across a reshape, so the rows are flattened first.
         x_NxD, y_N = chunk[0].reshape(-1, head.shape[1]), chunk[1].ravel()
-        odds_NxV, counts_N = _odds(head, x_NxD, y_N), y_N >= 0
+        odds_NxV, counts_N = _odds(extended_head, x_NxD, _own_logits(head, x_NxD, y_N)), y_N >= 0
         total_N, is_beaten_N = _of_other_classes(odds_NxV, y_N)
         # The logits' gradient is `factor * signed`. This writes one entry of each row, in place.
         signed_NxV = odds_NxV.at[jnp.arange(len(y_N)), y_N].set(
@@ -149,11 +151,20 @@ def _own_logits(head_VxD: jax.Array, features: jax.Array, labels: jax.Array) -> 
     return jnp.sum(jnp.float32(weights) * jnp.float32(features), -1)
 
 
-def _odds(head_VxD: jax.Array, x_NxD: jax.Array, labels_N: jax.Array) -> jax.Array:
-    """Returns the odds of each class against the label. Those that are out of range stay finite."""
-    logits = jnp.einsum("nd,vd->nv", x_NxD, head_VxD, preferred_element_type=jnp.float32)
-    margins = logits - _own_logits(head_VxD, x_NxD, labels_N)[:, jnp.newaxis]
-    return jnp.exp(jnp.minimum(margins, MAX_LOSS + 1)).astype(head_VxD.dtype)
+def _odds(extended_head: jax.Array, x_NxD: jax.Array, own_logits_N: jax.Array) -> jax.Array:
+    """Returns the odds of each class against the label. Those that are out of range stay finite.
+
+    The product subtracts the label's logit as further features, for which the head has weights of
+    1. Before JAX 0.12, XLA would not fuse a separate subtraction into it.
+    """
+    rest, terms = -own_logits_N[:, jnp.newaxis], []
+    for _ in range(3):  # Three numbers in bfloat16 add up to any in float32.
+        terms.append(jax.lax.reduce_precision(rest, exponent_bits=8, mantissa_bits=7))
+        rest -= terms[-1]
+    shift = jnp.pad(jnp.hstack(terms), ((0, 0), (0, _EXTRA_FEATURES - len(terms))))
+    extended = jnp.hstack([x_NxD, shift.astype(x_NxD.dtype)])
+    margins = jnp.einsum("nd,vd->nv", extended, extended_head, preferred_element_type=jnp.float32)
+    return jnp.exp(jnp.minimum(margins, MAX_LOSS + 1)).astype(extended_head.dtype)
 
 
 def _of_other_classes(odds_NxV: jax.Array, labels_N: jax.Array) -> tuple[jax.Array, jax.Array]:
