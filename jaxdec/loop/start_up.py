@@ -6,6 +6,7 @@ compete with them for memory.
 
 import contextlib
 from collections.abc import Callable, Iterator
+from concurrent import futures
 
 from jaxdec.loop import divergence
 from jaxdec.run import device_memory
@@ -33,8 +34,11 @@ def preparing(run: Run, *, is_new: bool) -> Iterator[Callable[[], None]]:
         if is_new:
             compiler.start(program.lower_initialization()["optimizer"])
 
-    yield compile_others
-    compiler.wait()
+    try:
+        yield compile_others
+    finally:  # No thread outlives a run that is refused.
+        compiler.wait()
+        futures.wait([weights] if weights else [])
     if weights is not None:
         with device_memory.explaining_model():
             weights.result()

@@ -79,7 +79,8 @@ def test_the_initial_weights_are_those_of_the_built_model(card, monkeypatch, is_
         np.testing.assert_allclose(found, np.stack([right] * 2), rtol=1e-6)
 
 
-@pytest.mark.gpu
+@pytest.mark.gpu("small", "single steps")
+@pytest.mark.gpu("recalibration", long=True)
 @pytest.mark.parametrize(
     "fields",
     [
