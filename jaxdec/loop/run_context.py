@@ -87,7 +87,7 @@ class RunContext:
 
 
 def keep_compiled() -> None:
-    """Enables JAX's persistent compilation cache, by default in ~/.cache/jaxdec."""
+    """Enables JAX's persistent compilation cache, by default in `cache.default_folder()`."""
     for name, value in (settings := _cache_settings()).items():
         jax.config.update(name, value)
     if settings:
@@ -130,7 +130,7 @@ def _cache_settings() -> dict[str, Any]:
     config: Any = jax.config
     if config.jax_compilation_cache_dir is not None or not config.jax_enable_compilation_cache:
         return {}
-    folder = os.path.expanduser(cache.FOLDER)
+    folder = cache.default_folder()
     with contextlib.suppress(OSError):
         os.makedirs(folder, exist_ok=True)
     if not os.access(folder, os.W_OK):  # JAX would warn about every program.

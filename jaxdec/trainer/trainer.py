@@ -78,8 +78,9 @@ def fit(
     After `jaxdec.initialize()`, all processes of a job train one run together. Each of them must
     make the same call, and each gets the result.
 
-    Compiled programs are kept in `~/.cache/jaxdec`, unless JAX's compilation cache has another
-    folder or is turned off. Several processes use it only on equal GPUs that share that folder.
+    Compiled programs are kept in `$XDG_CACHE_HOME/jaxdec` or else `~/.cache/jaxdec`, unless JAX's
+    compilation cache has another folder or is turned off. Several processes use it only on equal
+    GPUs that share that folder.
 
     Args:
       model: An `nnx.Module`, a Linen module, a `jaxdec.Stateful`, or any pytree of arrays and NNX

@@ -954,6 +954,7 @@ def test_a_small_fit_imports_little_and_keeps_its_programs_in_the_home_folder(tm
     ("given", "folder", "seconds"),
     [
         ({}, "home", 0),
+        ({}, "xdg", 0),
         ({"jax_persistent_cache_min_compile_time_secs": 3}, "home", 3),
         ({"jax_compilation_cache_dir": "mine"}, "mine", 1),
         ({"jax_enable_compilation_cache": False}, None, 1),
@@ -962,6 +963,7 @@ def test_a_small_fit_imports_little_and_keeps_its_programs_in_the_home_folder(tm
 def test_the_users_settings_of_the_cache_are_kept(given, folder, seconds, tmp_path, monkeypatch):
     monkeypatch.delenv("JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS")
     monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "large") if folder == "xdg" else "relative")
     defaults = {"jax_compilation_cache_dir": None, "jax_persistent_cache_min_compile_time_secs": 1}
     before = {name: getattr(jax.config, name) for name in defaults | given}
     try:
@@ -972,7 +974,8 @@ def test_the_users_settings_of_the_cache_are_kept(given, folder, seconds, tmp_pa
     finally:
         for name, value in before.items():
             jax.config.update(name, value)
-    assert kept == [str(tmp_path / ".cache/jaxdec") if folder == "home" else folder, seconds]
+    known = {"home": f"{tmp_path}/.cache/jaxdec", "xdg": f"{tmp_path}/large/jaxdec"}
+    assert kept == [known.get(folder, folder), seconds]
 
 
 @pytest.mark.parametrize(

@@ -100,7 +100,7 @@ def test_a_job_loads_its_step_survives_a_damaged_cache_and_ends_quietly(tmp_path
     flags = os.environ.get("XLA_FLAGS", "") + " --xla_gpu_autotune_level=4"
     flags += " --xla_gpu_shard_autotuning=false"
     env = {"HOME": str(tmp_path), "JAX_COMPILATION_CACHE_DIR": None, "XLA_FLAGS": flags}
-    env["CUDA_LAUNCH_BLOCKING"] = "1"
+    env |= {"CUDA_LAUNCH_BLOCKING": "1", "XDG_CACHE_HOME": None}
 
     def start(name):
         return gpus.run_job(ROOT / "tests/programs/pod.py", "nothing", tmp_path / name, env=env)

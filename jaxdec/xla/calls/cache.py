@@ -16,7 +16,6 @@ from jax.experimental.compilation_cache import compilation_cache
 
 from jaxdec.xla import flags
 
-FOLDER = "~/.cache/jaxdec"
 MAX_BYTES = 2**30
 MAX_PROGRAMS = 4096
 _DIVIDE = "xla_gpu_shard_autotuning"
@@ -24,6 +23,14 @@ _DIVIDE = "xla_gpu_shard_autotuning"
 _has_own_loop = True  # Whether the program may compile steps that process 0 does not compile first.
 _is_shared = False  # Whether all processes of the job see one cache, and autotune by themselves.
 _without_cache: dict[str, bool] = {}  # The compiler options that undo what `share` has set.
+
+
+def default_folder() -> str:
+    """Returns the cache's folder, unless the user has given JAX another."""
+    root = os.environ.get("XDG_CACHE_HOME", "")
+    if not os.path.isabs(root):  # The XDG specification says to ignore a relative path.
+        root = os.path.expanduser("~/.cache")
+    return os.path.join(root, "jaxdec")
 
 
 def trim(folder: str) -> None:
@@ -64,7 +71,7 @@ def share(exchange: Callable[[Any], list[Any]]) -> None:
     must_divide = _has_own_loop and _is_divided()
     if not all(exchange(config.jax_enable_compilation_cache and not waits and not must_divide)):
         return
-    if _all_see(config.jax_compilation_cache_dir or os.path.expanduser(FOLDER), exchange):
+    if _all_see(config.jax_compilation_cache_dir or default_folder(), exchange):
         if _is_divided():
             _without_cache[_DIVIDE] = True
         flags.set_defaults(**{_DIVIDE: False})
