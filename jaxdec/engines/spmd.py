@@ -10,9 +10,7 @@ from jaxdec.loop import lockstep, memory_check, start_up, step_loop
 from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.first_host_store import store_for
 from jaxdec.loop.lifecycle import start_run
-from jaxdec.loop.reporter import Reporter
 from jaxdec.loop.run_context import RunContext
-from jaxdec.loop.stepper import Stepper
 from jaxdec.loop.store import Store
 from jaxdec.run import device_memory
 from jaxdec.run.run import Run
@@ -41,10 +39,8 @@ def train(context: RunContext, loop: step_loop.StepLoop | None = None) -> dict[s
 
     `loop` is the run's loop over steps, if that has been compiled already.
     """
-    reporter = Reporter(context)
-    reporter.catch_up(reporter.traffic.bytes_until(reporter.step))
-    group = lockstep.Lockstep([reporter], Stepper([context], loop=loop))
-    reporter.prepare_evaluation(context.state)
+    group = lockstep.Lockstep([context], loop=loop)
+    group.reporters[0].prepare_evaluation(context.state)
     lockstep.train([group], DeviceData())
     if isinstance(ending := group.endings()[0], TrainingDivergedError):
         raise ending

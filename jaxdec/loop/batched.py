@@ -97,6 +97,16 @@ def code_of(program: Program) -> Hashable:
     return digest, jax.tree.structure(inputs), objective.assigned, objective.has_infinite
 
 
+def rounds_of(program: Program) -> Hashable:
+    """Returns a value that is equal for runs of one family whose steps communicate alike."""
+    if program.dynamic_rounds is None:
+        return None
+    graphs = program.settings.graphs
+    # A method may ask for the graphs of other rounds, which the program then holds.
+    held = graphs.digest() if graphs and program.algorithm.has_method else None
+    return program.dynamic_rounds.bounds, held
+
+
 def have_same_frozen(runs: Sequence[Run]) -> bool:
     """Returns whether all runs have the same values for their frozen (untrained) parameters.
 
@@ -107,8 +117,8 @@ def have_same_frozen(runs: Sequence[Run]) -> bool:
 
 
 def can_share_step(program: Program) -> bool:
-    """Returns False for graphs or masses that are data, and for a seed of more than 32 bits."""
-    return not program.dynamic_rounds and program.settings.seed < 2**32
+    """Returns False for a seed of more than 32 bits, which cannot be an argument."""
+    return program.settings.seed < 2**32
 
 
 def can_stack(runs: Sequence[Run], chosen: execution.Execution) -> bool:
@@ -120,6 +130,7 @@ def can_stack(runs: Sequence[Run], chosen: execution.Execution) -> bool:
     return (
         is_wanted
         and chosen.nodes == "vmap"
+        and chosen.rounds != "data"
         and all(run.program.batch_shapes == 1 for run in runs)
         # Other generators draw different numbers under `vmap`.
         and jax.random.key_impl(jax.random.key(0)) == "threefry2x32"
@@ -134,7 +145,7 @@ def rate_and_seed(settings: Settings, rate: float) -> tuple[float, np.uint32]:
 class SharedPrograms:
     """The jitted step and evaluation that runs with the same code share on one device.
 
-    The step takes the seed and the learning rate as arguments.
+    The step takes the seed, the learning rate and any `Program.round_arguments` as arguments.
 
     Args:
       run: One of the runs.
@@ -150,13 +161,14 @@ class SharedPrograms:
         program = run.program
 
         def node_step(
-            state: TrainState, batch: data.Batch, frozen: PyTree, own: Any, *, phase: int
+            state: TrainState, batch: data.Batch, frozen: PyTree, own: Any, *given: Any, phase: int
         ) -> Any:
             rate, seed = own
-            tx = with_rate(program, rate)(program.gossip) if with_rate else program.tx
-            return program.node_step(tx, seed)(state, batch, frozen, phase=phase)
+            step = program.node_step(seed, with_rate(program, rate) if with_rate else None)
+            return step(state, batch, frozen, *given, phase=phase)
 
-        one = program.placement.lift(node_step, in_axes=(AXES, 0, None, None), out_axes=(AXES, 0))
+        in_axes = AXES, 0, None, None, *[None for _ in program.round_arguments(0)]
+        one = program.placement.lift(node_step, in_axes=in_axes, out_axes=(AXES, 0))
         assert isinstance(one, SimulatedFunction)
 
         def step_all(*arguments: Any, phase: int) -> Any:
@@ -176,6 +188,7 @@ class SharedPrograms:
         run, program = self._run, self._run.program
         if program.is_small and program.placement.platform == "cpu" and can_share_step(program):
             others = jax.device_put((program.model.frozen, rate_and_seed(run.settings, rate)))
+            others = *others, *program.round_arguments(0)
             chosen = execution.choose(program, run.data, self.step_one, state, *others)
             if chosen.steps == "loop":
                 loop = self.loop(chosen.rounds, is_stacked=False)

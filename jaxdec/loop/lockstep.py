@@ -16,8 +16,11 @@ import numpy as np
 from jaxdec import data
 from jaxdec.distributed import hosts
 from jaxdec.errors import CheckpointError, TrainingDivergedError, TrainingInterruptedError
+from jaxdec.loop.batched import SharedPrograms
 from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.reporter import Reporter
+from jaxdec.loop.run_context import RunContext
+from jaxdec.loop.step_loop import StepLoop
 from jaxdec.loop.stepper import Stepper
 
 # After SIGTERM, a process waits this long for the others before a step, and this often in vain.
@@ -28,24 +31,27 @@ class Lockstep:
     """Runs that are at the same step, with the `Stepper` that trains them.
 
     Args:
-      reporters: Each run's log, evaluation and checkpoints.
-      stepper: Takes the steps.
+      contexts: The runs. For them, `programs`, `rates` and `loop`, see `Stepper`.
       scope: Returns the context in which the methods are called, which selects the device.
 
     Attributes:
+      reporters: Each run's log, evaluation and checkpoints.
+      stepper: Takes the steps.
       step: The number of completed steps.
       active: The reporters of the runs that have neither stopped nor diverged, by their index.
     """
 
     def __init__(
         self,
-        reporters: Sequence[Reporter],
-        stepper: Stepper,
+        contexts: Sequence[RunContext],
+        programs: SharedPrograms | None = None,
+        rates: Sequence[float] = (),
+        loop: StepLoop | None = None,
         scope: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,
     ):
-        self.reporters, self.stepper, self.scope = reporters, stepper, scope
-        self._feeder = stepper  # It goes on loading the batches if another takes the steps.
-        self._runs = [reporter.context.run for reporter in reporters]
+        self.reporters = reporters = [_reporter(context, programs) for context in contexts]
+        self.stepper, self.scope = Stepper(contexts, programs, rates, loop), scope
+        self._runs = [context.run for context in contexts]
         self.step = self._start = reporters[0].step
         run = reporters[0].context.run
         self._steps = run.settings.steps
@@ -70,7 +76,7 @@ class Lockstep:
     def advance(self) -> int:
         """Starts the next steps, and returns how many all runs take together."""
         stepper, step, first = self.stepper, self.step, next(iter(self.active.values()))
-        count = 1 if first.context.terminated.is_set() else self._feeder.next_count(step)
+        count = 1 if first.context.terminated.is_set() else stepper.next_count(step)
         batches = {}
         with self._stopping_together(first.context.terminated):
             for i, reporter in self.active.items():
@@ -129,16 +135,16 @@ class Lockstep:
         revisions = [reporter.context.revision for reporter in self.reporters]
         if all(x is None or x.run is run for x, run in zip(revisions, self._runs, strict=True)):
             return
-        contexts = []
+        runs = []
         with self.scope():
-            for i, (reporter, revision) in enumerate(zip(self.reporters, revisions, strict=True)):
+            for run, reporter, revision in zip(self._runs, self.reporters, revisions, strict=True):
                 assert revision is not None
-                if revision.run is self._runs[i]:  # The runs share their phases.
+                if revision.run is run:  # The runs share their phases.
                     revision.use((), always=True)
                     reporter.follow_revision()
-                changes: Any = {"run": revision.run, "state": self.stepper.state(i)}
-                contexts.append(dataclasses.replace(reporter.context, **changes))
-            self._runs, self.stepper = [x.run for x in contexts], Stepper(contexts)
+                runs.append(revision.run)
+            self._runs = runs
+            self.stepper.replace_runs(runs)
 
     def report(self, *, stops: bool) -> None:
         """Evaluates and saves the runs if that is due, or if they stop. Call `record` first."""
@@ -193,7 +199,7 @@ class Lockstep:
 
     def _load(self, run: int, count: int) -> data.Batch:
         with self.reporters[run].context.terminated.interruptible(self.step):
-            return self._feeder.load(run, self.step, count)
+            return self.stepper.load(run, self.step, count)
 
     def _fetch_metrics(self) -> None:
         if self._pending is not None:
@@ -211,6 +217,15 @@ class Lockstep:
             self._diverged[run] = error
         if run in self._diverged or self.reporters[run].is_stopped:
             del self.active[run]
+
+
+def _reporter(context: RunContext, programs: SharedPrograms | None) -> Reporter:
+    """Returns the reporter of a run, which shares what `programs` have compiled and counted."""
+    run = context.run
+    shared = (programs.evaluation(run), programs.traffic(run)) if programs else ()
+    reporter = Reporter(context, *shared)
+    reporter.catch_up(reporter.traffic.bytes_until(reporter.step))
+    return reporter
 
 
 def train(

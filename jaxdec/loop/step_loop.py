@@ -12,12 +12,13 @@ import numpy as np
 from jax import lax
 
 from jaxdec import data
-from jaxdec._arrays import tree_bytes
+from jaxdec._typing import PyTree
 from jaxdec.config.settings import Settings
 from jaxdec.data import changes
 from jaxdec.loop.data_order import DataOrder, DataPosition
 from jaxdec.loop.device_data import Take
 from jaxdec.loop.reporter import intervals
+from jaxdec.run import execution
 from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
 from jaxdec.workdir.state import AXES, TrainState
@@ -78,7 +79,7 @@ class StepLoop:
     Args:
       step: The step of all nodes, `(state, batch, *others, phase=) -> (state, metrics)`.
       program: The run's program.
-      rounds: See `Execution`.
+      rounds: See `Execution`. With "data", the last of `others` differs from step to step.
       stacked_axes: If the states and batches of several runs are stacked, the axis of the runs in
         each of `others`.
 
@@ -95,14 +96,15 @@ class StepLoop:
     ):
         assert isinstance(step, SimulatedFunction)
         settings = program.settings
-        fitting = program.small_bytes // max(1, tree_bytes(program.abstract_batch()))
+        fitting = program.small_bytes // max(1, execution.input_bytes(program))
         # XLA would compile a different body for a loop of one step.
         self.capacity = max(2, min(fitting, *intervals(settings)))
         self._rows = self.capacity * settings.nodes
+        self._takes_rounds = takes_rounds = rounds == "data"
         distinct, branches = np.unique(program.phases, return_inverse=True)
 
         def any_step(*like: Any) -> Callable[..., tuple[TrainState, Metrics]]:
-            if rounds == "static":
+            if len(distinct) == 1:
                 return functools.partial(step, phase=program.phases[0])
             if rounds == "switch_gossip":  # All but gossip is traced and compiled once.
                 return functools.partial(step, phase=program.phases)
@@ -112,14 +114,17 @@ class StepLoop:
         def train_steps(
             state: TrainState, batches: data.Batch, count: int, *others: Any
         ) -> tuple[TrainState, Metrics]:
-            def batch(i: Any) -> data.Batch:
+            def inputs(i: Any) -> tuple[Any, ...]:
                 n = settings.nodes
-                return jax.tree.map(lambda x: lax.dynamic_slice_in_dim(x, i * n, n), batches)
+                batch = jax.tree.map(lambda x: lax.dynamic_slice_in_dim(x, i * n, n), batches)
+                if takes_rounds:
+                    return batch, *others[:-1], jax.tree.map(lambda x: x[i], others[-1])
+                return batch, *others
 
-            chosen = any_step(state, batch(0), *others)
+            chosen = any_step(state, *inputs(0))
 
             def take_step(state: TrainState, i: Any) -> tuple[TrainState, Metrics]:
-                return chosen(state, batch(i), *others)
+                return chosen(state, *inputs(i))
 
             def body(i: jax.Array, carry: tuple[TrainState, Metrics]) -> Any:
                 state, metrics = take_step(carry[0], i)
@@ -152,13 +157,33 @@ class StepLoop:
         """Returns the shapes of a run's `padded` batches, given those of a step."""
         return jax.tree.map(lambda x: x.update(shape=(self._rows, *x.shape[1:])), batch)
 
+    def rounds(self, program: Program, step: int, count: int) -> list[PyTree]:
+        """Returns a run's `Program.round_arguments` for `count` steps, filled up and stacked."""
+        if not self._takes_rounds:
+            return []
+        return self._stacked([program.round_arguments(step + i) for i in range(count)])
+
+    def _stacked(self, rounds: Sequence[PyTree]) -> PyTree:
+        def stack(*arrays: Any) -> np.ndarray:
+            stacked = np.zeros((self.capacity, *arrays[0].shape), arrays[0].dtype)
+            stacked[: len(arrays)] = arrays
+            return stacked
+
+        return jax.tree.map(stack, *rounds)
+
+    def _example(self, state: TrainState, batches: data.Batch, *others: Any) -> tuple[Any, ...]:
+        if self._takes_rounds:
+            zeros = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), others[-1])
+            others = *others[:-1], self._stacked([zeros])
+        return state, batches, np.int32(1), *others
+
     def prepare(self, state: TrainState, batches: data.Batch, *others: Any) -> None:
-        """Starts to compile the loop for such arguments, without waiting for that."""
-        self._program.prepare(state, batches, np.int32(1), *others)
+        """Starts to compile the loop, without waiting for that. `others` are those of one step."""
+        self._program.prepare(*self._example(state, batches, *others))
 
     def peak_memory(self, state: TrainState, batches: data.Batch, *others: Any) -> int:
         """Returns the bytes on the device during a call, which reuses what this compiles."""
-        compiled = self._program.compiled(state, batches, np.int32(1), *others)
+        compiled = self._program.compiled(*self._example(state, batches, *others))
         return footprint.peak(footprint.buffers(compiled))
 
     def of_runs(
@@ -166,8 +191,8 @@ class StepLoop:
     ) -> list[tuple[TrainState, Metrics]]:
         """Takes `count` steps, and returns each run's new state and metrics [capacity, nodes].
 
-        Each of `calls` holds a state, its `padded` batches, and the further arguments of the step.
-        On a CPU, the calls share the cores.
+        Each of `calls` holds a state, its `padded` batches, and the further arguments of the step,
+        which end with its `rounds`. On a CPU, the calls share the cores.
         """
         calls = [(state, batches, np.int32(count), *others) for state, batches, *others in calls]
         if len(calls) == 1:  # Handing a small model's call to a thread takes a quarter of its time.

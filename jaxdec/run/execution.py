@@ -37,6 +37,11 @@ class Execution:
     rounds: Literal["static", "switch_gossip", "switch_step", "data"]
 
 
+def input_bytes(program: Program) -> int:
+    """Returns the size of what a loop needs for each step: the batch, and any round as data."""
+    return tree_bytes((program.abstract_batch(), program.round_arguments(0)))
+
+
 def choose_for_workers(is_buffered: bool) -> Execution:
     """Returns the record for asynchronous workers on the virtual clock."""
     return Execution("node_by_node", "tape" if is_buffered else "single", "data")
@@ -80,13 +85,13 @@ def choose(
     arguments, phase = (state, batch, *others), program.phases[0]
     if not step.is_one_program(*arguments, phase=phase):
         return Execution("node_by_node", "single", rounds)
-    is_plain = not (program.dynamic_rounds or program.shares or jax.process_count() > 1)
-    has_small_batches = MIN_LOOP_STEPS * tree_bytes(batch) <= program.small_bytes
+    is_plain = not (program.shares or jax.process_count() > 1)
+    has_small_batches = MIN_LOOP_STEPS * input_bytes(program) <= program.small_bytes
     loops = may_loop and is_plain and program.is_small and has_small_batches
     # On a CPU, the convolutions of vmapped nodes take twice as long inside a loop.
     if not loops or (is_cpu and has_convolution(step.trace(*arguments, phase=phase).jaxpr.eqns)):
         return Execution("vmap", "single", rounds)
-    if len(set(program.phases)) > 1:
+    if rounds == "static" and len(set(program.phases)) > 1:
         only_gossip_reads_phase = not (settings.sync or program.algorithm.has_method)
         rounds = "switch_gossip" if only_gossip_reads_phase else "switch_step"
     return Execution("vmap", "loop", rounds)

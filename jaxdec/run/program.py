@@ -26,7 +26,7 @@ from jaxdec.run.initialization import frozen_initializer, params_initializer, pa
 from jaxdec.run.node_step import NodeStep, OverlappedGossip, make_node_step
 from jaxdec.run.optimizer import clocks
 from jaxdec.run.optimizer.algorithm import Algorithm, averages_gradients
-from jaxdec.run.optimizer.dynamic_rounds import DynamicRounds
+from jaxdec.run.optimizer.dynamic_rounds import DynamicRounds, RoundArgument
 from jaxdec.run.packed_state import Packing
 from jaxdec.run.processes import Processes
 from jaxdec.run.shares import Shares
@@ -147,6 +147,10 @@ class Program:
             clocks.method_counters(self.algorithm, self.gossip, self.model.params),
         )
 
+    def round_arguments(self, step: int) -> list[RoundArgument]:
+        """Returns the last argument of a step if that takes its round as data, or else nothing."""
+        return [] if self.dynamic_rounds is None else [self.dynamic_rounds.at(step)]
+
     @property
     def pushes(self) -> bool:
         """Whether the optimizer gossips on a graph that is only column-stochastic."""
@@ -228,7 +232,7 @@ class Program:
     @functools.cached_property
     def _jitted_steps(self) -> tuple[PhasedJit, Packing | None]:
         """The step for plain and for packed states. They keep what the memory check compiles."""
-        step, placement = self.node_step(self.tx, self.settings.seed), self.placement
+        step, placement = self.node_step(self.settings.seed), self.placement
         others = (0, None) if self.dynamic_rounds is None else (0, None, None)
         # The output keeps the input's sharding, so the next step does not recompile.
         state = dataclasses.replace(
@@ -243,8 +247,11 @@ class Program:
         sends_first = algorithm.gossips and not (algorithm.waits_for_gradient or self.settings.sync)
         return lifted, Packing(step, others, placement, self.state_specs, like, sends_first)
 
-    def node_step(self, tx: optax.GradientTransformationExtraArgs, seed: Any) -> NodeStep:
-        """Returns one node's step, arranged for its devices. Simulated nodes take any `tx`."""
+    def node_step(self, seed: Any, algorithm: Algorithm | None = None) -> NodeStep:
+        """Returns one node's step, arranged for its devices.
+
+        For simulated nodes, `algorithm` may replace the run's by one with another learning rate.
+        """
         platform, hierarchical = self.placement.platform, self.gossip.local_axis is not None
         shares: Any = compiler.INTERLEAVE_ARGS.get(platform, {}) if hierarchical else {}
         sends_int4 = self.placement.mesh is not None and self.gossip.few_bits == 4
@@ -274,8 +281,10 @@ class Program:
             shares=self.shares,
             may_search=self.algorithm.may_search(self.gossip, self.model.params),
         )
-        given = self.dynamic_rounds
-        step = make(tx) if given is None else given.node_step(make, self.algorithm, self.gossip)
+        if self.dynamic_rounds is None:
+            step = make(algorithm(self.gossip) if algorithm else self.tx)
+        else:
+            step = self.dynamic_rounds.node_step(make, algorithm or self.algorithm, self.gossip)
         sends_shares = self.settings.lift == "mesh" and self.settings.mesh.data > 1
         has_stages = hierarchical or self.gossip.parts > 1 or sends_shares or has_two_hops
         if has_stages and "overlap" not in self.settings.disable_passes:

@@ -240,11 +240,10 @@ def _family(
 def _is_better_simulated(program: Program) -> bool:
     """Returns whether a run is on a mesh only by default, and small enough to be batched instead.
 
-    With hierarchical gossip, a mesh may round other messages than the simulation. Runs with absent
-    or weighted nodes cannot be batched.
+    With hierarchical gossip, a mesh may round other messages than the simulation.
     """
     settings = program.settings
-    is_plain = settings.mesh.devices == settings.mesh.node and not settings.has_masses
+    is_plain = settings.mesh.devices == settings.mesh.node
     is_automatic = (
         settings.lift == "mesh" and settings.config.lift == "auto" and not settings.elastic
     )

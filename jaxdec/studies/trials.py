@@ -19,11 +19,9 @@ from jaxdec.console import ProgressBar, silenced
 from jaxdec.errors import CheckpointError, ConfigError, TrainingDivergedError
 from jaxdec.loop import batched, idle_devices, lifecycle, lockstep, memory_check, messages
 from jaxdec.loop.device_data import DeviceData
-from jaxdec.loop.reporter import Reporter
 from jaxdec.loop.reporting.metrics import logged_by_callbacks, with_nan
 from jaxdec.loop.results.result import Result
 from jaxdec.loop.run_context import RunContext, keeping_compiled, no_gc_of_existing_objects
-from jaxdec.loop.stepper import Stepper
 from jaxdec.loop.store import Store
 from jaxdec.migration import corrections
 from jaxdec.models import builders
@@ -219,9 +217,10 @@ def _is_measured(program: Program) -> bool:
 
 def _batch_size(run: Run, count: int, most: int) -> int:
     """Returns how many of `count` runs like `run` train together, or 0 if each trains alone."""
-    if not batched.can_batch(run.data) or random_graphs.redraw(
-        run.config
-    ):  # A batch shares its graph.
+    settings = run.settings
+    # A batch shares its graph, unless that is an argument of the step.
+    is_argument = settings.graphs is not None and settings.graph_is_data
+    if not batched.can_batch(run.data) or (random_graphs.redraw(run.config) and not is_argument):
         return 0
     if run.program.placement.mesh is None:
         return min(most, max(1, capacity(run.program)))
@@ -385,7 +384,7 @@ class _Device:
         self, batch: _Batch, code: Hashable, context: RunContext, rate: float
     ) -> batched.SharedPrograms | None:
         """Returns a run's programs. They are new unless an earlier run has the same code."""
-        key = batch.family, batch.rate, code
+        key = batch.family, batch.rate, (code, batched.rounds_of(context.run.program))
         if key not in self._programs:
             self._programs[key] = programs = batch.family.programs(context.run)
             if programs is not None:
@@ -395,15 +394,6 @@ class _Device:
     def keep_only(self, used: Collection[batched.SharedPrograms | None]) -> None:
         """Frees the other programs."""
         self._programs = {key: x for key, x in self._programs.items() if x and x in used}
-
-
-def _reporter(context: RunContext, programs: batched.SharedPrograms | None) -> Reporter:
-    """Returns the reporter of a run, which shares what `programs` have compiled and counted."""
-    run = context.run
-    shared = (programs.evaluation(run), programs.traffic(run)) if programs else ()
-    reporter = Reporter(context, *shared)
-    reporter.catch_up(reporter.traffic.bytes_until(reporter.step))
-    return reporter
 
 
 def _train_in_turns(
@@ -470,9 +460,8 @@ class _Turn(contextlib.ExitStack):
                         alike[programs, start].append(trial)
                 for (programs, _), trials in alike.items():
                     members = [contexts[trial] for trial in trials]
-                    reporters = [_reporter(context, programs) for context in members]
-                    stepper = Stepper(members, programs, [trial.rate or 0.0 for trial in trials])
-                    self._groups[lockstep.Lockstep(reporters, stepper, scope)] = trials
+                    rates = [trial.rate or 0.0 for trial in trials]
+                    self._groups[lockstep.Lockstep(members, programs, rates, scope=scope)] = trials
                     self.programs.append(programs)
         return True
 

@@ -31,6 +31,11 @@ def loss(w, x, key, step):
     return ((x @ w - jax.random.normal(key, x.shape[:1]) - 0.1 * step) ** 2).mean()
 
 
+def pairs(number):
+    order = np.random.default_rng(number).permutation(4)
+    return np.kron(np.eye(2), np.full((2, 2), 0.5))[order][:, order]
+
+
 def fit(**options):
     fields = dict(train=X, test=X, optimizer=optax.adam(0.1), nodes=4, batch_size=8, steps=23)
     fields |= dict(lift="simulate", log_every=6, eval_every=10, verbose=False)
@@ -58,6 +63,8 @@ def counts(monkeypatch):
         ("shared", {}),
         ("own", {"local_steps": 3, "delay": 1}),
         ("subset", {"topology": {"name": "ring", "mean_every": 3}}),
+        ("shared", {"topology": pairs}),
+        ("shared", {"topology": pairs, "participation": 0.75, "local_steps": 2}),
     ],
 )
 def test_a_loop_computes_what_single_steps_do(source, options, counts):
@@ -124,7 +131,7 @@ def test_the_bits_do_not_depend_on_where_calls_begin(tmp_path):
         ({}, ("vmap", "loop", "switch_gossip")),
         ({"topology": "ring", "train": list(X)}, ("vmap", "loop", "static")),
         ({"local_steps": 2}, ("vmap", "loop", "switch_step")),
-        ({"participation": 0.5}, ("vmap", "single", "data")),
+        ({"participation": 0.5}, ("vmap", "loop", "data")),
         ({"train": itertools.repeat(X[:8])}, ("vmap", "single", "static")),
         ({"vmapped": False}, ("node_by_node", "single", "static")),
         ({"lift": "mesh"}, ("shard_map", "single", "static")),

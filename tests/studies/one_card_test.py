@@ -97,7 +97,7 @@ def test_a_model_with_collectives_over_nodes_is_refused_instead(card):
 def test_stacked_runs_equal_single_ones(steps, card, steppers):
     small = dict(batch_size=16, disable_passes=["step_loop"] * (steps == "single"), log_every=4)
     found = compare("one_peer_exponential", **small)["one_peer_exponential"]
-    assert [(x._width, x.execution.steps) for x in steppers] == [(2, steps)]
+    assert [(x._calls.width, x.execution.steps) for x in steppers] == [(2, steps)]
     for seed, result in enumerate(found):
         alone = fit(seed=seed, **small)
         np.testing.assert_allclose(result.model, alone.model, atol=1e-6)
@@ -108,7 +108,7 @@ def test_the_memory_decides_how_many_runs_train_together(card, steppers, monkeyp
     monkeypatch.setattr(execution, "MAX_COPIED_BYTES", 1)  # No two would share a CPU.
     card.memory = 10**7
     compare("ring")
-    assert [x._width for x in steppers] == [2]
+    assert [x._calls.width for x in steppers] == [2]
     card.memory, steppers[:] = card.peak * 3 // 4, []
     compare("ring")
     assert [len(x._runs) for x in steppers] == [1, 1]
@@ -116,7 +116,7 @@ def test_the_memory_decides_how_many_runs_train_together(card, steppers, monkeyp
 
 def test_deterministic_runs_are_not_stacked(card, steppers):
     compare("ring", deterministic=True)
-    assert [(len(x._runs), x._width) for x in steppers] == [(2, 0)]
+    assert [(len(x._runs), x._calls.width) for x in steppers] == [(2, 0)]
 
 
 def test_one_method_compiles_while_another_trains(card, monkeypatch):

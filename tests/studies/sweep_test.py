@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 import jaxdec
 from jaxdec.config.settings import resolve
 from jaxdec.errors import ConfigError
-from jaxdec.loop import idle_devices, lockstep, stepper
+from jaxdec.loop import idle_devices, lockstep
 from jaxdec.studies import rows, sweep_runs, workdirs
 from jaxdec.tools import sweep as sweeps
 from jaxdec.trainer.trainer import train_and_evaluate
@@ -103,14 +103,9 @@ def steps(monkeypatch, single_steps):
     """Gets the device and the number of runs of each step."""
     taken, step = [], lockstep.Lockstep.advance
 
-    class InStudy(stepper.Stepper):
-        pass
-
-    monkeypatch.setattr("jaxdec.studies.trials.Stepper", InStudy)
-
     def watched(group):
         is_due = step(group)
-        if isinstance(group.stepper, InStudy):
+        if group.scope is not contextlib.nullcontext:
             taken.append((*group.stepper.state(0).step.devices(), len(group.reporters)))
         return is_due
 

@@ -15,7 +15,7 @@ import optax
 
 from jaxdec.config.settings import Settings
 from jaxdec.gossip import Gossip
-from jaxdec.gossip.dynamic_graph import DynamicGraphGossip, EdgeArrays
+from jaxdec.gossip.dynamic_graph import UNROLLED, DynamicGraphGossip, EdgeArrays
 from jaxdec.models.adapters.base import pick_leaves, replace_leaves
 from jaxdec.run.node_step import NodeStep
 from jaxdec.run.optimizer import clocks
@@ -45,7 +45,7 @@ class RoundArgument(NamedTuple):
 class _Survey(NamedTuple):
     """What a pass over all rounds of a run has found."""
 
-    capacity: int  # The most edges of a round.
+    capacity: int  # At least the most edges of a round.
     degree: int  # The most edges that one node receives on.
     least: float  # The smallest weight.
     # By `GossipCall.every` and `GossipCall.asked`, the messages between present nodes in each step
@@ -94,6 +94,11 @@ class DynamicRounds:
         settings = self._settings
         sizes = self._sizes() if settings.weight_nodes == "examples" else np.ones(settings.nodes)
         return sizes * np.array(settings.loss_weights or 1)
+
+    @property
+    def bounds(self) -> tuple[int, int, float]:
+        """What the compiled step knows about the graphs: their sizes, and their least weight."""
+        return self._survey.capacity, self._survey.degree, self._survey.least
 
     def present(self, step: int) -> np.ndarray:
         """Returns whether each node takes part in a step. Local steps share one draw."""
@@ -206,6 +211,11 @@ class DynamicRounds:
                     least = min(least, edges.weight.min())
                     degree = max(degree, int(np.bincount(edges.receiver).max()))
                     messages[every, asked][step] = self._between_present(edges, step)
+        # With some room to spare, the graphs of other seeds get the same program.
+        if degree <= UNROLLED:
+            capacity = max(1, settings.nodes * degree)
+        else:  # Each edge has a cost, so this adds at most an eighth.
+            capacity += -capacity % 2 ** max(0, capacity.bit_length() - 4)
         return _Survey(capacity, degree, max(float(least), _LEAST_WEIGHT), messages)
 
     def _rounds_by_call(self, step: int, every: int) -> dict[int | None, int | None]:
