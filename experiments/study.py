@@ -14,7 +14,7 @@ from matplotlib.axes import Axes
 from ml_collections import ConfigDict
 
 from jaxdec.loop.run_context import keep_compiled
-from jaxdec.studies import outcome, rates, rows
+from jaxdec.studies import outcome, rates, rows, sweep_record
 from jaxdec.studies.comparison import Comparison
 from jaxdec.studies.outcome import RATE, SPLIT
 from jaxdec.studies.tables import Table
@@ -69,7 +69,7 @@ class Study:
         """Adds the missing runs to results.jsonl. Their workdirs are kept only until then."""
         recorded = rows.read(self.folder)
         runs = sweep.make_configs(self.get_config, added)
-        if missing := [run for run in runs if sweep.key(run[1]) not in recorded]:
+        if missing := [run for run in runs if sweep_record.key(run[1]) not in recorded]:
             for line in sweep.sweep(missing, self.folder / "unfinished", most, jobs):
                 recorded[line["key"]] = {k: x for k, x in line.items() if k != "workdir"}
             rows.write(self.folder, recorded.values())

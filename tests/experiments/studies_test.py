@@ -19,8 +19,8 @@ from experiments.slow_links import baselines
 from experiments.worth import rows, search, tasks
 from jaxdec.algorithms import outer_rates
 from jaxdec.planning import token_cost
+from jaxdec.studies import sweep_record
 from jaxdec.studies.outcome import RATE
-from jaxdec.tools import sweep
 from tests.support import runs
 
 FOLDER = pathlib.Path(studies.__file__).parent
@@ -92,7 +92,7 @@ def test_a_study_recognizes_its_finished_runs(name):
         for line in studies.read_lines(study.folder)[::50]:
             config = study.get_config()
             config.update_from_flattened_dict(line["overrides"])
-            assert sweep.key(config) == line["key"]
+            assert sweep_record.key(config) == line["key"]
 
 
 @pytest.mark.slow

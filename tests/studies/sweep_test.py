@@ -22,7 +22,7 @@ import jaxdec
 from jaxdec.config.settings import resolve
 from jaxdec.errors import ConfigError
 from jaxdec.loop import idle_devices, lockstep
-from jaxdec.studies import rows, sweep_runs, workdirs
+from jaxdec.studies import rows, sweep_record, sweep_runs, workdirs
 from jaxdec.tools import sweep as sweeps
 from jaxdec.trainer.trainer import train_and_evaluate
 from jaxdec.workdir import lease
@@ -534,7 +534,7 @@ def test_a_variant_selects_its_runs_which_keep_their_keys():
     every = read([{"seed": 1}], source + "    add('5'), add('7')\n")
     selected = sweeps.read("mine.py:7")
     assert [(config.steps, config.seed) for _, config in selected] == [(7, 1), (7, 0)]
-    assert sweeps.key(selected[1][1]) == sweeps.key(every[2][1])
+    assert sweep_record.key(selected[1][1]) == sweep_record.key(every[2][1])
     with pytest.raises(ConfigError, match=r":vgg selects no run .* :resnet20, :vgg16"):
         sweeps.read("cifar10:vgg")
 
