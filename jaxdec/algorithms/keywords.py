@@ -1,8 +1,9 @@
 """The keywords that an optimizer's `update` can ask for, in addition to `phase` and `key`.
 
-A transform in `optax.chain` does not show its signature. The caller therefore tries `CHOICES` in
-order, and keeps the first with which the update can be traced. A keyword with a default is thus
-left alone, and `check_default_step` refuses that for a `step` that looks like a count.
+`choices` reads them from the signature, which a transform in `optax.chain` does not show. The
+caller tries the remaining choices in order, and keeps the first with which the update can be
+traced. A keyword with a default is thus left alone, and `check_default_step` refuses that for a
+`step` that looks like a count.
 """
 
 import functools
@@ -10,7 +11,7 @@ import gc
 import inspect
 import numbers
 import types
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import jax
@@ -26,6 +27,8 @@ _OF_RUN = ((), (STEP,), (NODE_KEY,), (STEP, NODE_KEY))
 CHOICES = tuple(of_run + of_loss for of_run in _OF_RUN for of_loss in _OF_LOSS)
 # What an update may raise if a keyword is missing, or if it expects other parameters.
 MISMATCHES = (AssertionError, AttributeError, LookupError, TypeError, ValueError)
+
+Parameters = Mapping[str, inspect.Parameter]
 
 
 def node_key(key: jax.Array) -> jax.Array:
@@ -51,18 +54,59 @@ def tolerant(optimizer: Any) -> optax.GradientTransformationExtraArgs:
     ((5, None), ())
     """
     parameters = inspect.signature(optimizer.update).parameters
-    if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
+    if (taken := _taken(parameters)) is None:
         return optax.GradientTransformationExtraArgs(optimizer.init, optimizer.update)
-    required = {name for name, each in parameters.items() if each.default is each.empty}
-    by_position = [name for name, each in parameters.items() if each.kind is not each.KEYWORD_ONLY]
-    positional = set(by_position[:3])  # The first may be named like the keyword `grad`.
-    taken = (set(parameters) if "phase" in parameters else required) - positional
 
     def update(updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
         extra = {name: x for name, x in extra.items() if name in taken}
         return optimizer.update(updates, state, params, **extra)
 
     return optax.GradientTransformationExtraArgs(optimizer.init, update)
+
+
+def forwarding(
+    tx: optax.GradientTransformationExtraArgs, inner: Any
+) -> optax.GradientTransformationExtraArgs:
+    """Declares that `tx` passes its keywords on to `inner`, whose signature `choices` reads."""
+    update: Any = functools.partial(tx.update)
+    update.forwards_to = getattr(inner.update, "forwards_to", inner.update)
+    return optax.GradientTransformationExtraArgs(tx.init, update)
+
+
+def choices(tx: optax.GradientTransformation) -> tuple[tuple[str, ...], ...]:
+    """Returns those `CHOICES` that the signature of an update allows, and can tell apart.
+
+    >>> def update(grads, state, params, *, phase, step, node_key): ...
+    >>> choices(optax.GradientTransformation(lambda _: (), update))
+    (('step', 'node_key'),)
+    >>> choices(optax.chain(optax.sgd(0.1))) == CHOICES
+    True
+    """
+    update = getattr(tx.update, "forwards_to", tx.update)
+    # A decorator may supply a keyword itself.
+    parameters = inspect.signature(update, follow_wrapped=False).parameters
+    known, taken = set().union(*CHOICES), _taken(parameters)
+    distinct: dict[frozenset[str], tuple[str, ...]] = {}
+    for choice in CHOICES:
+        if known.intersection(_required(parameters)).issubset(choice):
+            distinct.setdefault(frozenset(x for x in choice if taken is None or x in taken), choice)
+    return tuple(distinct.values()) or CHOICES[-1:]  # If none fits, the trial says what is missing.
+
+
+def _keywords(parameters: Parameters) -> set[str]:
+    by_position = [name for name, each in parameters.items() if each.kind is not each.KEYWORD_ONLY]
+    return parameters.keys() - by_position[:3]  # The first may be named like the keyword `grad`.
+
+
+def _required(parameters: Parameters) -> set[str]:
+    return {x for x in _keywords(parameters) if parameters[x].default is inspect.Parameter.empty}
+
+
+def _taken(parameters: Parameters) -> set[str] | None:
+    """Returns the keywords that `tolerant` passes on, or None for all."""
+    if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
+        return None
+    return _keywords(parameters) if "phase" in parameters else _required(parameters)
 
 
 def check_default_step(tx: optax.GradientTransformation) -> None:

@@ -83,11 +83,11 @@ def structure_restorer(program: Program) -> Callable[[PyTree], PyTree]:
     gossip = (
         Gossip(isolated(1)) if has_local_steps else dataclasses.replace(program.gossip, specs=None)
     )
-    optimizer = dataclasses.replace(program.algorithm.inner, layout=None)(gossip)
+    algorithm = dataclasses.replace(program.algorithm.inner, layout=None)
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), program.model.params)
 
     def as_given(state: PyTree) -> PyTree:
-        like = state_shapes(optimizer, layout.show(shapes), gossip)
+        like = state_shapes(algorithm(gossip), layout.show(shapes), gossip)
         if has_local_steps:
             return state._replace(inner=layout.show_state(state.inner, like))
         return layout.show_state(state, like)

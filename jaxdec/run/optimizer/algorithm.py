@@ -86,6 +86,7 @@ class _Traits(NamedTuple):
     init_uses_axis: bool  # Whether `init` reads the node's index, or communicates.
     pushes: bool  # Whether it gossips on a graph that is only column-stochastic.
     has_control_flow: bool
+    state: PyTree  # The shapes and dtypes of the optimizer's state.
     new_dtypes: dict[str, Any]  # Those of the state's arrays whose dtype it changes, by name.
 
 
@@ -156,6 +157,13 @@ class Algorithm:
         settings = dataclasses.replace(self.settings, schedule=schedule)
         return dataclasses.replace(self, settings=settings)
 
+    def with_seed(self, settings: Settings) -> "Algorithm":
+        """Returns a copy for `settings` that differ only in their seed. It shares the traces."""
+        result = dataclasses.replace(self, settings=settings)
+        if not self.pattern.branches:  # Otherwise the seed may decide which steps communicate.
+            object.__setattr__(result, "_traced", self._traced)
+        return result
+
     def with_optimizer(self, own: Callable[..., Any] | None) -> "Algorithm":
         """Returns a copy with the user's optimizer, in the order that the settings have chosen."""
         named = self.settings.algorithm
@@ -194,17 +202,22 @@ class Algorithm:
             return tx
         return _with_step(tx, self.takes_step, (lambda t: t) if self._traces_phase else None)
 
-    def _optimizer(self, gossip: Gossip) -> optax.GradientTransformationExtraArgs:
+    def unwrapped(self, gossip: Gossip) -> optax.GradientTransformationExtraArgs:
+        """Returns the (inner) optimizer as its factory makes it."""
         named, schedule = self.settings.algorithm, self.settings.schedule
         beta = self.settings.gossip_momentum
         more = {} if beta is None else {"gossip_momentum": beta}
+        if self.own is not None:
+            return self.own(gossip, **more)
+        return named.make(gossip, schedule, **({} if named.is_method else more))
+
+    def _optimizer(self, gossip: Gossip) -> optax.GradientTransformationExtraArgs:
+        named = self.settings.algorithm
         if self.own is None and not named.is_method:
-            return named.make(gossip, schedule, **more)
+            return self.unwrapped(gossip)
         if self.layout is not None and gossip.specs is not None:
             gossip = dataclasses.replace(gossip, specs=self.layout.show(gossip.specs))
-        tx = keywords.tolerant(
-            self.own(gossip, **more) if self.own else named.make(gossip, schedule)
-        )
+        tx = keywords.tolerant(self.unwrapped(gossip))
         if NODE in self.extra_args:
             tx = optimizer_noise.with_node_keys(tx, only_optax=named.is_method)
         return tx if self.layout is None else self.layout.wrap(tx)
@@ -390,7 +403,7 @@ class Algorithm:
             ASSIGNED: objective.assigned,
             MODEL_STATE: exchange is not None,
         }
-        return dataclasses.replace(
+        result = dataclasses.replace(
             self,
             extra_args=(*self.extra_args, *filter(added.get, added)),
             exchange=exchange,
@@ -398,6 +411,9 @@ class Algorithm:
             has_infinite=objective.has_infinite,
             all_reduces=all_reduces,
         )
+        if not (objective.assigned or exchange is not None or objective.has_infinite):
+            result._traced.update(self._traced)  # The nodes' own keys change none of the traits.
+        return result
 
     def may_search(self, gossip: Gossip, params: PyTree) -> bool:
         """Returns whether the update takes `value_fn` and has loops or branches, as L-BFGS does."""
@@ -462,6 +478,7 @@ def _describe(algorithm: Algorithm, gossip: Gossip, params: PyTree, phase: int) 
         any(map(axes_within, traced.init.eqns)),
         any(PUSH_SCOPE in str(each.source_info.name_stack) for each in walk(update.eqns)),
         any(each.primitive.name in ("cond", "while") for each in walk(update.eqns)),
+        traced.state,
         {name: x.dtype for name, x in after.items() if x.dtype != before[name].dtype},
     )
 

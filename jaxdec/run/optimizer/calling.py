@@ -1,7 +1,8 @@
 """Finds out how to call an optimizer that a user has written.
 
-An optax transform declares neither the pytree structure nor the keywords that it expects, nor what
-it does with `phase`. Its `update` is therefore traced in each way, until one works.
+An optax transform declares neither the pytree structure that it expects, nor what it does with
+`phase`, and it may hide its keywords. Its `update` is therefore traced in each way that its
+signature allows, until one works.
 """
 
 import dataclasses
@@ -43,7 +44,8 @@ def find(given: Algorithm, objective: Objective, gossip: Gossip, batch_shapes: i
     params = objective.pure.params
     weighted = dict.fromkeys([given.extra_args, ()])
     has_own_outer = own_outer is not None or (sync is not None and settings.outer.is_method)
-    combinations = list(itertools.product(weighted, keywords.CHOICES, {False, has_own_outer}))
+    choices = _keyword_choices(given, gossip)
+    combinations = list(itertools.product(weighted, choices, {False, has_own_outer}))
     candidates = [
         dataclasses.replace(
             given,
@@ -69,6 +71,16 @@ def find(given: Algorithm, objective: Objective, gossip: Gossip, batch_shapes: i
     _check_evaluation_point(algorithm, gossip, params)
     _warn_of_estimates(algorithm, gossip, params)
     return algorithm
+
+
+def _keyword_choices(given: Algorithm, gossip: Gossip) -> tuple[tuple[str, ...], ...]:
+    """Returns the sets of keywords that the signature of the (inner) optimizer leaves open."""
+    gossip = gossip if given.sync is None else Gossip(isolated(1))
+    gossip = dataclasses.replace(gossip, specs=None, explicit_phase=True, safeguards=False)
+    try:
+        return keywords.choices(given.unwrapped(gossip))
+    except keywords.MISMATCHES:  # The trial fails in the same way, and reports it.
+        return keywords.CHOICES
 
 
 def _first_that_works(
@@ -97,7 +109,7 @@ def _first_that_works(
 
 
 def _check_evaluation_point(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> None:
-    state = state_shapes(algorithm(dataclasses.replace(gossip, specs=None)), params, gossip)
+    state = algorithm.traits(gossip, params, algorithm.pattern.phases[0]).state
     if not evaluation_point.is_known(named_leaves({"params": params, "opt_state": state})):
         raise ConfigError(
             "optimizer gives schedule_free other arrays than the model's parameters, so the "

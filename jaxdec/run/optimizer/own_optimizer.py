@@ -45,7 +45,9 @@ def own_algorithm(
       ConfigError: `optimizer` has another type, or is a transform that already gossips.
     """
     if hasattr(optimizer, "init") and hasattr(optimizer, "update"):
-        optimizer = _with_lookahead_support(keywords.tolerant(optimizer))
+        optimizer = keywords.forwarding(
+            _with_lookahead_support(keywords.tolerant(optimizer)), optimizer
+        )
         if _gossips(optimizer):
             raise ConfigError(
                 "optimizer gossips already, and fit would add gossip again; pass the plain optax "
@@ -53,7 +55,7 @@ def own_algorithm(
             )
         if allreduce:
             wrapper = algorithms.delayed_allreduce if delayed else data_parallel
-            return factories.ALLREDUCED, functools.partial(wrapper, optimizer)
+            return factories.ALLREDUCED, functools.partial(_all_reduced, wrapper, optimizer)
         return factories.DECENTRALIZED, functools.partial(_decentralized, optimizer, order=order)
     if allreduce:
         raise ConfigError(
@@ -93,8 +95,15 @@ def _decentralized(
     optimizer: optax.GradientTransformation, gossip: Gossip, order: Any, **options: Any
 ) -> optax.GradientTransformationExtraArgs:
     if gossip.topology.column_stochastic:
-        return algorithms.push_sum(optimizer, gossip)
-    return algorithms.decentralize(optimizer, gossip, order or "awc", **options)
+        return keywords.forwarding(algorithms.push_sum(optimizer, gossip), optimizer)
+    tx = algorithms.decentralize(optimizer, gossip, order or "awc", **options)
+    return keywords.forwarding(tx, optimizer)
+
+
+def _all_reduced(
+    wrapper: Callable[..., Any], optimizer: optax.GradientTransformation, gossip: Gossip
+) -> optax.GradientTransformationExtraArgs:
+    return keywords.forwarding(wrapper(optimizer, gossip), optimizer)
 
 
 def _from_factory(factory: Factory, gossip: Gossip) -> optax.GradientTransformationExtraArgs:
@@ -114,18 +123,25 @@ def _from_factory(factory: Factory, gossip: Gossip) -> optax.GradientTransformat
     transform = factory(gossip)
     accumulates = isinstance(getattr(transform.update, "__self__", None), optax.MultiSteps)
 
-    def is_wrapper(state: optax.OptState) -> bool:
-        return isinstance(state, optax.MultiStepsState | optax.ApplyIfFiniteState)
-
     def update(updates: PyTree, state: Any, params: PyTree = None, **extra: Any) -> Any:
         tx, inner = transform, state
         if accumulates and not jax.tree.leaves(state.skip_state):
             extra["phase"], inner = state.gradient_step, state.inner_opt_state
-        if any(map(is_wrapper, jax.tree.leaves(inner, is_wrapper))):
+        if _has_wrapper(inner):
             tx = factory(dataclasses.replace(gossip, explicit_phase=False))
         return keywords.tolerant(tx).update(updates, state, params, **extra)
 
-    return optax.GradientTransformationExtraArgs(transform.init, update)
+    tx = optax.GradientTransformationExtraArgs(transform.init, update)
+    return keywords.forwarding(tx, transform)
+
+
+def _has_wrapper(state: optax.OptState) -> bool:
+    """Returns whether a state belongs to a transform with a wrapper that may skip updates."""
+
+    def is_wrapper(x: Any) -> bool:
+        return isinstance(x, optax.MultiStepsState | optax.ApplyIfFiniteState)
+
+    return any(map(is_wrapper, jax.tree.leaves(state, is_wrapper)))
 
 
 def _gossips(tx: optax.GradientTransformation) -> bool:
