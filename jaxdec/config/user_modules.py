@@ -15,6 +15,7 @@ from jaxdec import copied_code
 from jaxdec.config import task
 
 _LIBRARIES = (sysconfig.get_path("stdlib") + os.sep, os.path.dirname(jaxdec.__file__) + os.sep)
+_installed: dict[str, object] = {}  # A study lists the loaded modules several times for each run.
 
 
 def imported(
@@ -29,12 +30,17 @@ def imported(
     found: dict[str, tuple[str, str]] = {}
     unread = [("", source)]  # Sources, and the packages of their relative imports.
     while unread:
-        for name in set(_import_statements(*unread.pop())) - found.keys():
+        for name in _imported_names(*unread.pop()) - found.keys():
             if (path := locate(name)) and (text := _own_source(path)) is not None:
                 found[name] = path, text
                 is_package = os.path.basename(path) == "__init__.py"
                 unread.append((name if is_package else _parent(name), text))
     return found
+
+
+@functools.lru_cache(256)
+def _imported_names(package: str, source: str) -> frozenset[str]:
+    return frozenset(_import_statements(package, source))
 
 
 def _import_statements(package: str, source: str) -> Iterator[str]:
@@ -73,8 +79,12 @@ def _spec(name: str) -> importlib.machinery.ModuleSpec | None:
 def loaded_modules() -> Iterator[tuple[str, str, str]]:
     """Yields the name, path and source of the user's loaded modules, but not the main program."""
     for name, module in list(sys.modules.items()):
+        if _installed.get(name) is module:
+            continue
         path = str(getattr(module, "__dict__", {}).get("__file__"))
-        if (source := _own_source(path)) is not None and not name.endswith("_main__"):
+        if is_installed(path):
+            _installed[name] = module
+        elif (source := _own_source(path)) is not None and not name.endswith("_main__"):
             yield name, path, source
 
 

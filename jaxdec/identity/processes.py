@@ -68,7 +68,7 @@ def built(config: ConfigDict, make: Callable[[], Run], processes: Processes = JA
         run = make()
         report["built"] = _describe_run(run)
         if run.settings.check_workdir:
-            code = record.describe_code(run, None, None, {}, own_tests=False)
+            code = record.describe_code(run, None, None, own_tests=False)
             report["identity"] = vars(record.Identity(code, record.environment(run.program)))
     except ConfigError as error:
         report["error"] = str(error)

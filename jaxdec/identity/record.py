@@ -124,13 +124,13 @@ def jax_options() -> dict[str, Any]:
 
 
 def describe_code(
-    run: Run, like: Code | None, on: Topology | None, memo: traces.Memo, *, own_tests: bool = True
+    run: Run, like: Code | None, on: Topology | None, *, own_tests: bool = True
 ) -> Code:
     """Describes a run's code as `traces` does, at the batch shapes of `like` where possible.
 
     With `own_tests=False`, it does not depend on the test sets of this process's nodes.
     """
-    code: Code = {"training": traces.describe_optimizers(run.program, on, memo)}
+    code: Code = {"training": traces.describe_optimizers(run.program, on)}
     if run.settings.model_name is not None:
         return code
     parts, batch = run.settings.accumulate if on else 1, columns(run.program.batches[0])
@@ -152,11 +152,10 @@ def run_identity(run: Run, like: Identity, *, is_finished: bool = False) -> Iden
     settings, model, found = run.settings, run.program.model, Identity()
     if run.processes.is_first:
         graph = traces.own_graph(_with_nodes(settings, like.own_nodes if is_finished else None))
-        memo: traces.Memo = {}
         found = Identity(
-            describe_code(run, like.code, None, memo),
+            describe_code(run, like.code, None),
             environment(run.program),
-            own=describe_code(run, like.own, graph, memo),
+            own=describe_code(run, like.own, graph),
             own_nodes=graph.n,
             options=jax_options() | {_PRECISION: getattr(jax.config, _PRECISION)},
         )

@@ -150,26 +150,28 @@ def describe_initializer(initialize: Callable[[], PyTree]) -> Description:
     return _attempt(lambda: graph.describe(graph.add(jax.make_jaxpr(initialize)())))
 
 
-def describe_optimizers(
-    program: Program, on: Topology | None = None, memo: Memo | None = None
-) -> dict[str, Description]:
+def describe_optimizers(program: Program, on: Topology | None = None) -> dict[str, Description]:
     """Describes each of the user's optimizers, with its initial state and its whole schedule.
 
-    Only a function of a `Gossip` can see the nodes. `memo` keeps the others for the next call.
+    Only a function of a `Gossip` can see the nodes.
     """
     params, settings, found = _abstract(program.model.params), program.settings, {}
-    memo = {} if memo is None else memo
-    for name, algorithm in optimizers(program).items():
-        is_outer = name != "optimizer"
-        if on is None or not (settings.outer if is_outer else settings.algorithm).is_method:
-            found[name] = memo.get(name) or memo.setdefault(
-                name, _on_placeholder(algorithm, params)
-            )
-            continue
+
+    def describe(algorithm: Algorithm, on: Topology | None, *, is_outer: bool) -> Description:
+        if on is None:
+            return _on_placeholder(algorithm, params)
         graph = on if is_outer or settings.sync is None else topology.isolated(1)
         links = [x.source for phase in graph.distinct_phases for x in graph.rounds[phase]]
         inputs = digests.digest(np.array(links, int))
-        found[name] = _on_graph(algorithm, params, graph, on.n) | {"inputs": inputs}
+        return _on_graph(algorithm, params, graph, on.n) | {"inputs": inputs}
+
+    memo = program.optimizer_descriptions
+    for name, algorithm in optimizers(program).items():
+        is_outer = name != "optimizer"
+        seen = on if (settings.outer if is_outer else settings.algorithm).is_method else None
+        if (name, seen) not in memo:
+            memo[name, seen] = describe(algorithm, seen, is_outer=is_outer)
+        found[name] = memo[name, seen]
     return found
 
 

@@ -151,7 +151,7 @@ class Loop(Calls):
     ):
         super().__init__(programs)
         self.loop, self._others = loop, others
-        self._example = state, batches, *others[0], *self._program.round_arguments(0)
+        self._example: Any = state, batches, *others[0], *self._program.round_arguments(0)
 
     def prepare(self) -> None:
         """Starts to compile the loop."""

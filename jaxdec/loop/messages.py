@@ -17,7 +17,6 @@ from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip
 from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.run import Run
-from jaxdec.run.run_traffic import Traffic
 from jaxdec.topology import serialization
 from jaxdec.workdir import workdir
 
@@ -45,11 +44,10 @@ class Step(NamedTuple):
 
 def describe(run: Run) -> dict[str, Any]:
     """Returns the content of `FILE`. It is empty if the config alone describes the messages."""
-    program = run.program.template or run.program  # That has been traced already.
-    settings, found = run.settings, dict[str, Any]()
+    program, settings, found = run.program, run.settings, dict[str, Any]()
     is_own = settings.algorithm.is_custom or settings.algorithm.is_method
     if is_own and settings.traits.is_synchronous and settings.sync is None:
-        sent = (run.traffic if program is run.program else Traffic(program)).bytes_by_step
+        sent = run.traffic.bytes_by_step
         found["steps"] = _steps(program.algorithm, program.gossip, program.model.params, sent)
     names = used_code.registered_in_config(settings.config)
     if names & {settings.topology_name, settings.config.topology.outer}:

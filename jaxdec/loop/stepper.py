@@ -107,7 +107,7 @@ class Stepper:
         return calls.Stack(self._programs, chosen, width) if width else chosen
 
     def _choose(self, step: Any, others: Sequence[Any], *, may_loop: bool) -> execution.Execution:
-        arguments = self._runs[0].data, step, self._states[0], *others
+        arguments: Any = self._runs[0].data, step, self._states[0], *others
         return execution.choose(self._program, *arguments, may_loop=may_loop)
 
     def start(self, on_device: DeviceData, evaluations: Sequence[Evaluation]) -> None:

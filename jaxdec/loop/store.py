@@ -12,7 +12,7 @@ from jaxdec.identity import saved as fingerprint
 from jaxdec.loop import data_order, model_checks, scoring_changes, tuning_checks
 from jaxdec.loop.reporting import scoring
 from jaxdec.loop.reporting.metrics import read_records
-from jaxdec.loop.results.collect import collect_result
+from jaxdec.loop.results.collect import Model, by_node, collect_result
 from jaxdec.loop.results.result import Result, with_best
 from jaxdec.loop.resuming import frozen, restore
 from jaxdec.migration import arrays as array_migration
@@ -58,6 +58,8 @@ class Store:
       checkpoints: Saves the state, once the run has started.
       records: The logged metrics, once the run has ended.
       kept: The model that a callback such as `KeepBest` selected, if there is no workdir.
+      final: The last models of the nodes, stacked, and their mean, if training has left them in
+        host memory. The result then does not read them from the workdir.
       measured: The figures that the training loop returned. Setting them finishes the run.
       summary: The summary, which is empty until the run has finished.
       rescoring: How to score the run again, if `open` finds it finished with another scoring.
@@ -69,6 +71,7 @@ class Store:
     checkpoints: Checkpoints | InMemory
     records: list[dict[str, Any]]
     kept: best.Best | None = None
+    final: tuple[Model, Model] | None = None
     measured: dict[str, Any] | None = None
     summary: dict[str, Any]
     rescoring: scoring_changes.Plan | None = None
@@ -343,11 +346,16 @@ class Store:
         return Checkpoints(folder, keep_every=settings.keep_every, start=step, is_shared=is_shared)
 
     def _collect(self) -> Result:
-        if self.folder is not None:
-            saved = stored.latest(self.folder)
-            return collect_result(self.run, self.folder, saved, self.records, self.summary)
-        assert isinstance(self.checkpoints, InMemory)
-        return collect_result(self.run, None, self.checkpoints.state, self.records, self.summary)
+        saved: stored.StoredState | TrainState | None
+        gathered: tuple[Any, Model] | None
+        if self.folder is None:
+            assert isinstance(self.checkpoints, InMemory)
+            saved, gathered = self.checkpoints.state, self.final
+        else:
+            saved, gathered = stored.latest(self.folder), None
+            if self.final is not None:
+                gathered = by_node(self.final[0], self.run.settings.nodes), self.final[1]
+        return collect_result(self.run, self.folder, saved, self.records, self.summary, gathered)
 
 
 def _make(folder: storage.Path) -> None:

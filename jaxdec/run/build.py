@@ -33,6 +33,7 @@ from jaxdec.run.initialization import frozen_initializer, initializes_infinite
 from jaxdec.run.memo import IdentityKey, Memo
 from jaxdec.run.optimizer import calling, hierarchy, muon_run
 from jaxdec.run.optimizer.algorithm import Algorithm, Factory
+from jaxdec.run.optimizer.optimizer_layout import layouts
 from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.program import Program, nodes_of, weight_bytes
 from jaxdec.run.run import Run
@@ -84,9 +85,8 @@ def build(
       processes: The processes of the run. If each has one node, it builds only that node.
       user_data: The task's data, if an earlier run has opened it and may have read from it.
       host_of: The host of each of `devices`. Defaults to the hosts of the running job.
-      template_run: A run whose model, loss and optimizer compute the same. If only the seeds of the
-        configs differ, the optimizer is not traced again. The weights and the data are never
-        shared.
+      template_run: A run with the same optimizer. If only the seeds of the configs differ, and the
+        models look alike to the optimizer, that is not traced again.
       memo: What the runs of a study share.
       loss_weights: The nodes' mean weights, if the mixing is weighted by them.
 
@@ -146,13 +146,13 @@ def build(
         model = _inspect_own_model(model, dataset, trains=trains)
     model = _match_settings(model)
     model = _with_shared_trace(model, memo)
-    if template_run is not None and not _differs_only_in_seed(template_run, model.settings):
+    if template_run is not None and not _is_template(template_run, model):
         template_run = None
     algorithm, gossip = _make_optimizer(model, optimizer, outer, shapes, template_run)
 
     run_data = RunData(algorithm.settings, dataset, parts, model.placement, processes)
     program = _make_program(model, task, algorithm, gossip, run_data, processes, template_run)
-    shared = template_run.shared if template_run else _shared_evaluations(model.objective, memo)
+    shared = _shared_evaluations(model.objective, memo)
     run = Run(config, task, program, run_data, rebuild, shared=shared)
     run = _with_hierarchy(run, model.specs, devices, host_of)
     if settings.algorithm.name in muon_run.NAMES:
@@ -239,10 +239,11 @@ def _make_optimizer(
 ) -> tuple[Algorithm, Gossip]:
     """Returns the algorithm, which has the run's final settings, and its gossip operator."""
     settings, objective = model.settings, model.objective
-    gossip = _gossip(settings, objective, model.placement, model.specs)
     if template_run is not None:
-        algorithm = dataclasses.replace(template_run.program.algorithm, settings=settings)
+        gossip = template_run.program.gossip
+        algorithm = template_run.program.algorithm.with_seed(settings)
     else:
+        gossip = _gossip(settings, objective, model.placement, model.specs)
         algorithm = make_algorithm(settings, optimizer, objective, gossip, outer, batch_shapes)
     if optimizer is None or not _searches_from_mixed_weights(algorithm):
         return algorithm, gossip
@@ -427,9 +428,21 @@ def _with_placed_frozen(run: Run, specs: PyTree) -> Run:
     return run.with_frozen(frozen_initializer(model, run.program.placement, specs)())
 
 
-def _differs_only_in_seed(run: Run, settings: Settings) -> bool:
-    theirs, ours = (x.to_dict() | {"seed": None} for x in (run.config, settings.config))
-    return theirs == ours and run.settings.loss_weights == settings.loss_weights
+def _is_template(run: Run, model: _PlacedModel) -> bool:
+    """Returns whether the optimizer of a run would find only another seed and other values."""
+
+    def outline(settings: Settings, objective: Objective) -> tuple[Any, ...]:
+        pure, others = objective.pure, ("pure", "loss", "pooling", "traces")
+        arrays, structure = jax.tree.flatten((pure.params, pure.statistics))
+        return (
+            settings.config.to_dict() | {"seed": None},
+            (settings.topology, settings.loss_weights, settings.gossip_momentum),
+            [x for name, x in vars(objective).items() if name not in others],
+            (structure, [(x.shape, x.dtype) for x in arrays]),
+            [layout.shown for layout in layouts(pure)] if run.program.algorithm.layout else None,
+        )
+
+    return outline(run.settings, run.program.objective) == outline(model.settings, model.objective)
 
 
 def _with_starts(run: Run, model_of_node: Callable[[int], Any]) -> Run:

@@ -12,6 +12,7 @@ from ml_collections import ConfigDict
 
 from jaxdec.config import task as task_file
 from jaxdec.config.task import Task
+from jaxdec.run.module_state import OPTIONS, ModuleState, Snapshot
 
 MAX_ENTRIES, MAX_BYTES = 128, 2**29
 
@@ -22,7 +23,8 @@ class Memo:
     def __init__(self) -> None:
         self._entries = collections.OrderedDict[Hashable, tuple[Any, int]]()
         self._reads: set[frozenset[str]] = set()  # The fields that some call of a task has read.
-        self._state: Any = None
+        self.modules = ModuleState()
+        self._state: Snapshot = {}
 
     def get(self, key: Hashable) -> Any:
         """Returns the value of a key, or None."""
@@ -42,9 +44,10 @@ class Memo:
             self._entries.popitem(last=False)
         return value
 
-    def set_state(self, state: Any) -> None:
+    def set_state(self, state: Snapshot) -> None:
         """Forgets everything if the state of the user's modules differs from the previous one."""
-        if state != self._state:
+        state = state | {OPTIONS: None}  # Runs on other devices may still share their task.
+        if not self.modules.are_equal(state, self._state):
             self.clear()
         self._state = state
 

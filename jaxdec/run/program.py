@@ -60,7 +60,7 @@ class Program:
       frozen_specs: How the frozen parameters are sharded within a node.
       starts: The stacked parameters and statistics of `own_nodes`, unless all start alike.
       shares: Each node's number of microbatches, unless all have `settings.accumulate`.
-      template: A program with the same code and another seed, whose traced functions this one uses.
+      template: A program with the same optimizer and another seed, whose traces this one uses.
     """
 
     settings: Settings
@@ -400,6 +400,11 @@ class Program:
             shapes, self.model.params, self.gossip.specs, self.model_shards
         )
         return TrainState(replicated, self.gossip.specs, replicated, opt_state)
+
+    @functools.cached_property
+    def optimizer_descriptions(self) -> dict[Any, Any]:
+        """A memo for `identity.traces`, whose results do not depend on the seed."""
+        return {} if self.template is None else self.template.optimizer_descriptions
 
     @functools.cached_property
     def _lifted_init(self) -> PhasedJit:

@@ -274,7 +274,8 @@ def _reported_results(label: str, tried: Sequence[trials.Trial]) -> dict[str, li
                 f"the best learning rate of {name!r}, {row.best[RATE]:g}, is at the edge of the "
                 f"grid; add {'smaller' if is_smallest else 'larger'} learning_rates"
             )
-    return {title: [results[id(run)] for run in row.runs] for title, row in rows.items()}
+    reported = {title: [results[id(run)] for run in row.runs] for title, row in rows.items()}
+    return {title: [None if x is None else x() for x in each] for title, each in reported.items()}
 
 
 def _seeds(seeds: Any) -> list[int]:

@@ -13,13 +13,13 @@ from rich.console import Console
 
 from jaxdec import engines, storage
 from jaxdec._arrays import tree_bytes
-from jaxdec._typing import PyTree
 from jaxdec.config import random_graphs
 from jaxdec.console import ProgressBar, silenced
 from jaxdec.errors import CheckpointError, ConfigError, TrainingDivergedError
 from jaxdec.loop import batched, idle_devices, lifecycle, lockstep, memory_check, messages
 from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.reporting.metrics import logged_by_callbacks, with_nan
+from jaxdec.loop.results import collect
 from jaxdec.loop.results.result import Result
 from jaxdec.loop.run_context import RunContext, keeping_compiled, no_gc_of_existing_objects
 from jaxdec.loop.store import Store
@@ -30,7 +30,7 @@ from jaxdec.run.memo import Memo
 from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.program import Program, weight_bytes
 from jaxdec.run.run import Run
-from jaxdec.studies import module_state, training_loss
+from jaxdec.studies import training_loss
 from jaxdec.studies.outcome import Outcome, comparable_history
 from jaxdec.trainer import trainer
 from jaxdec.trainer.experiment import Experiment
@@ -48,14 +48,14 @@ class Trial:
       memo: What the runs of its study share.
       folder: Its workdir, or None if nothing is written.
       rate: Its learning rate, or None if that is not varied.
-      keeps_result: Whether to collect the models in `result`.
+      keeps_result: Whether to keep the models for `result`.
       is_scored: Whether its summary needs the mean model's training loss, to choose a rate.
       is_ongoing: Whether its study has runs left to train.
       when_built: Is called once the run has been built, and so has imported the user's modules.
       sets_module: Whether its task or model builder changed a module in the latest `build`.
       outcome: The run's config and metrics, once it has ended.
       metrics: The names of the metrics that its loss reports, once it has ended.
-      result: The result of a run that has finished.
+      result: Returns the result of a run that has finished.
     """
 
     experiment: Callable[[], Experiment]
@@ -69,7 +69,7 @@ class Trial:
     sets_module: bool = False
     outcome: Outcome = dataclasses.field(init=False, repr=False)
     metrics: tuple[str, ...] = ()
-    result: Result | None = None
+    result: Callable[[], Result] | None = None
 
     def build(
         self, processes: Processes, experiment: Experiment, template_run: Run | None = None
@@ -77,47 +77,60 @@ class Trial:
         """Builds the run. It draws no plots, because the study has one figure for all."""
         model = experiment.task and experiment.task.model
         calls_user = experiment.task is None or builders.is_builder(model)
-        if before := calls_user and module_state.snapshot(model):
-            self.memo.set_state(module_state.variables(model))  # A callback may have changed it.
+        modules = self.memo.modules
+        if before := calls_user and modules.snapshot(model):
+            self.memo.set_state(before)  # A callback may have changed it.
         run = experiment.build(processes, self.folder, template_run, self.memo)
-        self.sets_module = calls_user and processes.any(module_state.snapshot(model) != before)
+        self.sets_module = bool(before and processes.any(modules.has_changed(before, model)))
         if self.sets_module:
             del run  # Two models may not fit into memory.
             jax.clear_caches()  # The user's jitted functions have kept traces of the former state.
             self.memo.clear()
-            run = self.experiment().build(processes, self.folder, template_run, self.memo)
+            run = self.experiment().build(processes, self.folder, None, self.memo)
         if (folder := self.folder) is not None and (found := corrections.of_run(run)):
             processes.on_first(lambda: corrections.set_aside(folder, found), ConfigError)
         self.when_built()
         return dataclasses.replace(run, draws_plots=False, is_ongoing=self.is_ongoing)
 
-    def end(self, run: Run, ending: Store | TrainingDivergedError, mean: PyTree = None) -> None:
-        """Takes the outcome from the store of the finished run, or from its error.
+    def keep_models(self, store: Store, group: lockstep.Lockstep, index: int) -> None:
+        """Gives the store the final models of the group's run `index`, if `end` will need them."""
+        if self.keeps_result or self.is_scored:
+            state = group.stepper.state(index)
+            store.final = collect.on_host((state.evaluated, group.active[index].mean_model(state)))
 
-        `mean` is the final mean model, if it need not be read from the store.
-        """
+    def end(self, run: Run, ending: Store | TrainingDivergedError) -> None:
+        """Takes the outcome from the store of the finished run, or from its error."""
         self.metrics = tuple(run.program.objective.metrics)
         if isinstance(ending, TrainingDivergedError):
             self.outcome = Outcome(run.config, {}, {}, diverged=str(ending))
             workdir.note_divergence(self.folder, ending)
             return
-        self.result = ending.result() if self.keeps_result else None
-        summary = with_nan(ending.summary) | self._training_loss(ending, mean)
+        if self.keeps_result:
+            # Of the runs that had finished before, only those at the best rate will be read.
+            may_wait = ending.measured is None and self.rate is not None
+            self.result = ending.result if may_wait and run.processes.count == 1 else _kept(ending)
+        summary = with_nan(ending.summary) | self._training_loss(ending)
         logged = set(logged_by_callbacks(ending.records))
         history, sent = comparable_history(ending.records), messages.describe(run)
         self.outcome = Outcome(run.config, history, summary, messages=sent, logged=logged)
 
-    def _training_loss(self, store: Store, mean: PyTree) -> dict[str, float]:
+    def _training_loss(self, store: Store) -> dict[str, float]:
         run = store.run
         if not self.is_scored or run.program.model_shards > 1:
             return {}
         known = run.processes.on_first(lambda: training_loss.read(self.folder), CheckpointError)
         if known:
             return known
-        mean = mean or (self.result or store.result())._mean
+        mean = store.final[1] if store.final else (self.result or store.result)()._mean
         if run.data.streams():  # Training has used up their first batches.
             run = dataclasses.replace(run, data=self.experiment().build(run.processes).data)
         return training_loss.compute(run, mean, self.folder)
+
+
+def _kept(store: Store) -> Callable[[], Result]:
+    """Collects a result now, so that its run and the compiled programs can be freed."""
+    result = store.result()
+    return lambda: result
 
 
 class TrialFamily:
@@ -447,8 +460,7 @@ class _Turn(contextlib.ExitStack):
                             each.keep_only(())
                         if stores or not is_first:  # They have yet to trace and to read data.
                             return False
-                    if not batch.family.code_may_differ:
-                        first_with.setdefault(trial.rate, run)
+                    first_with.setdefault(trial.rate, run)
                     code, model = batch.family.code_of(run), run.program.model
                     shared = trial.memo.setdefault(code, run.shared, (model.params, model.frozen))
                     stores[trial] = Store(dataclasses.replace(run, shared=shared), trial.folder)
@@ -467,7 +479,7 @@ class _Turn(contextlib.ExitStack):
 
     def train(self, on_device: DeviceData, bar: ProgressBar) -> None:
         """Trains the runs, closes their workdirs, and ends their trials."""
-        stores, groups, means = self._stores, self._groups, {}
+        stores, groups = self._stores, self._groups
         end = bar.completed + self._steps
         bar.advance(sum(group.step * len(trials) for group, trials in groups.items()))
         lockstep.train(list(groups), on_device, bar.advance)
@@ -477,11 +489,11 @@ class _Turn(contextlib.ExitStack):
                     trial.end(stores[trial].run, ending)
                     continue
                 stores[trial].measured = ending
-                if trial.is_scored and i in group.active:  # Otherwise it has stopped early.
+                if i in group.active:  # Otherwise it has stopped early.
                     with group.scope():
-                        means[trial] = group.active[i].mean_model(group.stepper.state(i))
+                        trial.keep_models(stores[trial], group, i)
         bar.advance(end - bar.completed)
         self.close()
         for trial, store in stores.items():
             if store.summary:
-                trial.end(store.run, store, means.get(trial))
+                trial.end(store.run, store)

@@ -62,8 +62,8 @@ class Experiment:
         """Builds the run, and checks that all processes have built the same one.
 
         The run takes what its workdir `folder` has settled, such as a pretrained model's revision.
-        An elastic run takes its size from the job. `template_run` is a run with the same code,
-        whose traced functions can serve another seed. `memo` is what the runs of a study share.
+        An elastic run takes its size from the job. `template_run` is a run with the same
+        optimizer, whose traces can serve another seed. `memo` is what a study's runs share.
 
         Raises:
           ConfigError: The experiment is invalid on some process, or differs between processes.

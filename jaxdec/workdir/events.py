@@ -14,6 +14,8 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
+import google_crc32c
+
 _VERSION = "brain.Event:2"
 
 
@@ -66,8 +68,13 @@ def text(step: int, name: str, content: str) -> bytes:
 def _event(**fields: Any) -> bytes:
     """Returns an event in the TFRecord format: its length and its content, each with a checksum."""
     from tensorboardX.proto.event_pb2 import Event
-    from tensorboardX.record_writer import masked_crc32c
 
     content = Event(wall_time=time.time(), **fields).SerializeToString()
     parts = struct.pack("<Q", len(content)), content
-    return b"".join(part + struct.pack("<I", masked_crc32c(part)) for part in parts)
+    return b"".join(part + struct.pack("<I", _masked_checksum(part)) for part in parts)
+
+
+def _masked_checksum(content: bytes) -> int:
+    """Returns TFRecord's checksum. tensorboardX would compute it byte by byte in Python."""
+    crc = google_crc32c.value(content)
+    return (((crc >> 15) | (crc << 17)) + 0xA282EAD8) & 0xFFFFFFFF

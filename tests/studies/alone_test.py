@@ -8,6 +8,8 @@ import itertools
 import pathlib
 import random
 import sys
+import threading
+import types
 
 import jax
 import numpy as np
@@ -16,8 +18,8 @@ import pytest
 
 import jaxdec
 from jaxdec.loop import lockstep
-from jaxdec.run import program
-from jaxdec.studies import module_state, training_loss, workdirs
+from jaxdec.run import module_state, program
+from jaxdec.studies import training_loss, workdirs
 from jaxdec.tools import sweep as sweeps
 from tests.support import drawn_models, runs
 from tests.support.drawn_models import Layer, Spec
@@ -182,9 +184,46 @@ def test_a_snapshot_changes_with_the_values_in_a_module(statement, is_noticed, m
         "class Layer:\n    width = 1\n"
     )
     variables = vars(__import__("target"))
-    before = module_state.snapshot(None)
+    state = module_state.ModuleState()
+    before = state.snapshot(None)
     exec(statement, variables)
-    assert (module_state.snapshot(None) != before) == is_noticed
+    assert state.has_changed(before, None) == is_noticed
+
+
+def test_what_another_thread_changes_is_no_setting(monkeypatch):
+    pathlib.Path("target.py").write_text("state = dict(ticks=0, level=1)\nlog = []")
+    target, state = __import__("target"), module_state.ModuleState()
+    turn, done = threading.Semaphore(0), threading.Semaphore(0)
+
+    def monitor():
+        for _ in range(3):
+            assert turn.acquire(timeout=runs.HANGS)
+            target.state["ticks"] += 1
+            target.log.append([target.state["ticks"]])
+            done.release()
+
+    def tick(*_):
+        turn.release()
+        assert done.acquire(timeout=runs.HANGS)
+
+    monkeypatch.setattr(module_state, "time", types.SimpleNamespace(sleep=tick))
+    (thread := threading.Thread(target=monitor)).start()
+    before = state.snapshot(None)
+    tick()
+    assert not state.has_changed(before, None)
+    target.state["level"] = 2
+    assert state.has_changed(before, None)
+    thread.join()
+
+
+def test_a_snapshot_does_not_visit_each_token_of_a_corpus():
+    pathlib.Path("target.py").write_text("corpus = [{'ids': list(range(500))} for _ in range(99)]")
+    state = module_state.ModuleState()
+    without = len(state.snapshot(None))
+    corpus, before = __import__("target").corpus, state.snapshot(None)
+    assert len(before) - without < 500
+    corpus[7]["ids"][9] = -1
+    assert state.has_changed(before, None)
 
 
 def assert_same(ours, theirs):

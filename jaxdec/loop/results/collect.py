@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import json
+import operator
 import re
 from collections.abc import Callable
 from typing import Any, NoReturn
@@ -63,13 +64,13 @@ def collect_result(
       saved: Its last state or checkpoint, or None if this process sees only a part of that.
       records: The logged metrics.
       summary: The final metrics.
-      gathered: The nodes' models and their mean, for processes that JAX does not connect. The
+      gathered: The nodes' models and their mean, if they are in host memory already. The
         former are stacked, or with a workdir, a dict of those that this process holds.
     """
     states = None
     if isinstance(saved, TrainState):
         stacked = saved.evaluated
-        nodes, mean = gathered or _to_host(
+        nodes, mean = gathered or on_host(
             (stacked, run.evaluator.create().mean_model(*stacked, run.program.node_weights(saved)))
         )
         states = optimizer_states.from_memory(run.program, saved)
@@ -87,7 +88,7 @@ def collect_result(
             states = optimizer_states.from_checkpoint(local, run.program)
         if gathered is None:
             assert saved is not None
-            mean = _to_host(_mean_model(run.evaluator, saved, arrays))
+            mean = on_host(_mean_model(run.evaluator, saved, arrays))
             gathered = _own_models(run.program, saved, read), mean
         nodes, mean = NodeModels(gathered[0], read), gathered[1]
         if run.program.recalibrate_batches:
@@ -95,7 +96,7 @@ def collect_result(
             mean = mean[0], recalibrated.read(folder, step, mean[1])
     pure, shards = run.program.model, run.program.model_shards
     if shards > 1:
-        pure = pure._replace(frozen=_to_host(pure.frozen))
+        pure = pure._replace(frozen=on_host(pure.frozen))
     tokens, count = model_files.token_folder(run.config), run.settings.nodes
     about = model_files.describe(run.config, run.data.dataset)
     return Result(
@@ -156,7 +157,14 @@ def _mean_model(evaluator: Evaluator, saved: StoredState | Relayed, arrays: PyTr
     return evaluator.create().mean_model(**stacked, weights=weights)
 
 
-def _to_host(tree: PyTree) -> PyTree:
+def by_node(stacked: Model, count: int) -> dict[int, Model]:
+    """Returns the model of each node, as views of the `stacked` arrays."""
+    return {i: jax.tree.map(operator.itemgetter((i, ...)), stacked) for i in range(count)}
+
+
+def on_host(tree: PyTree) -> PyTree:
+    """Copies the arrays of a pytree to host memory."""
+
     def leaf(x: Any) -> Any:
         if is_key(x):
             return jax.random.wrap_key_data(

@@ -32,11 +32,14 @@ class OptimizerLayout:
     Args:
       stored: The internal pytree, with a `_Slot` placeholder for each array.
       shown: The pytree that the optimizer expects, with the same placeholders.
+
+    Attributes:
+      shown: The structure of the latter.
     """
 
     def __init__(self, stored: PyTree, shown: PyTree):
         self._stored: Any = jax.tree.structure(stored)
-        self._shown: Any = jax.tree.structure(shown)
+        self.shown: Any = jax.tree.structure(shown)
         self._slots = dict(jax.tree.leaves_with_path(shown))
 
     def show(self, tree: PyTree) -> PyTree:
@@ -45,18 +48,18 @@ class OptimizerLayout:
         Parameters that are None, such as those outside a fragment, stay None.
         """
         leaves = self._stored.flatten_up_to(tree)
-        return self._shown.unflatten([leaves[slot.index] for slot in self._slots.values()])
+        return self.shown.unflatten([leaves[slot.index] for slot in self._slots.values()])
 
     def store(self, tree: PyTree) -> PyTree:
         """Rearranges a pytree from the structure of the user's model to jaxdec's internal one."""
         indices = (slot.index for slot in self._slots.values())
-        leaves = dict(zip(indices, self._shown.flatten_up_to(tree), strict=True))
+        leaves = dict(zip(indices, self.shown.flatten_up_to(tree), strict=True))
         return self._stored.unflatten([leaves[i] for i in range(len(leaves))])
 
     @property
     def is_identity(self) -> bool:
         """Whether the optimizer expects jaxdec's internal pytree."""
-        return self._shown == self._stored
+        return self.shown == self._stored
 
     def show_state(self, state: dict[str, Any], like: optax.OptState) -> optax.OptState:
         """Converts the state of a wrapped transform to the structure of `like`, its own state."""

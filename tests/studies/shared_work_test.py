@@ -1,0 +1,117 @@
+"""What the runs of a study do only once, while each still equals its own call of `fit`."""
+
+import collections
+
+import jax
+import numpy as np
+import optax
+import pytest
+
+import jaxdec
+from jaxdec.loop import step_loop, store
+from jaxdec.workdir import stored_arrays
+from tests.support import runs
+
+pytestmark = pytest.mark.slow
+
+X = np.random.default_rng(0).normal(size=(48, 3)).astype("f")
+FIELDS = dict(train=X, test=X, nodes=4, batch_size=8, steps=7, lift="simulate", verbose=False)
+START = np.ones(3, "f")
+
+
+def loss(w, x):
+    return ((w[None] - x) ** 2).mean()
+
+
+@pytest.fixture(autouse=True)
+def one_device():
+    with jax.default_device(jax.devices()[0]):
+        yield
+
+
+def compare(model=START, **fields):
+    return jaxdec.compare(model, loss, variants={"a": {}}, **FIELDS | fields).results["a"]
+
+
+def pairs(number):
+    order = np.random.default_rng(number).permutation(4)
+    return np.kron(np.eye(2), np.full((2, 2), 0.5))[order][:, order]
+
+
+def test_a_loop_gives_each_step_its_own_graph():
+    fields = FIELDS | dict(train=jaxdec.each_node(lambda i: X[2 * i : 2 * i + 2]), topology=pairs)
+    result = jaxdec.fit(START, loss, optimizer=optax.sgd(0.3), **fields)
+    models, means = np.ones((4, 3)), X[:8].reshape(4, 2, 3).mean(1)
+    for step in range(7):
+        models = pairs(step) @ models - 0.3 * 2 / 3 * (models - means)
+    assert result.summary["execution"] == dict(nodes="vmap", steps="loop", rounds="data")
+    np.testing.assert_allclose([result.node(i) for i in range(4)], models, atol=1e-6)
+
+
+@pytest.mark.weekly("function")
+@pytest.mark.parametrize(
+    "fields",
+    [
+        dict(topology=pairs, local_steps=2),
+        dict(topology=dict(name="random_regular", degree=2, redraw="step")),
+        dict(topology="ring", participation=0.5),
+    ],
+    ids=["function", "redrawn", "absent"],
+)
+def test_seeds_and_rates_share_one_loop_if_the_graph_is_data(fields, monkeypatch):
+    loops, call = set(), step_loop.StepLoop.of_runs
+    monkeypatch.setattr(step_loop.StepLoop, "of_runs", lambda x, *a: loops.add(x) or call(x, *a))
+    found = compare(optimizer=optax.sgd, learning_rates=[0, 0.3, 99], seeds=2, **fields)[1]
+    assert len(loops) == 1
+    single = FIELDS | fields | dict(seed=1, disable_passes="step_loop")
+    expected = jaxdec.fit(START, loss, optimizer=optax.sgd(0.3), **single)
+    np.testing.assert_allclose(found.node(1), expected.node(1), atol=1e-6)
+    for name, curve in runs.untimed(expected.history).items():
+        np.testing.assert_allclose([*found.history[name].values()], [*curve.values()], 1e-4, 1e-6)
+
+
+def test_a_method_is_inspected_once_for_all_seeds_of_a_model_builder(tmp_path):
+    calls = collections.Counter()
+
+    def method(gossip):
+        calls["built"] += 1
+
+        def update(grads, state, w, *, phase, step, node_key):
+            return gossip(w, phase) - (grads + jax.random.normal(node_key)) / (step + 2), state
+
+        return optax.GradientTransformation(lambda _: (), update)
+
+    def build(key):
+        return jax.random.normal(key, (3,))
+
+    def builds(seeds):
+        calls.clear()
+        found = compare(build, optimizer=method, seeds=seeds, workdir=tmp_path / str(seeds))
+        return calls["built"], found
+
+    (few, _), (many, results) = builds(2), builds(3)
+    assert many == few
+    calls.clear()
+    expected = jaxdec.fit(build, loss, optimizer=method, seed=2, **FIELDS)
+    assert calls["built"] <= 8
+    np.testing.assert_allclose(results[2].node(3), expected.node(3), atol=1e-6)
+
+
+def test_new_results_read_no_array_from_their_workdirs(tmp_path, monkeypatch):
+    fields = dict(optimizer=optax.sgd(0.1, 0.5), topology="ring", seeds=2, workdir=tmp_path)
+    with monkeypatch.context() as patch:
+        patch.delattr(stored_arrays.StoredArray, "_with_store")
+        new = compare(**fields)[1]
+    saved = compare(**fields)[1]
+    np.testing.assert_allclose(new.model, saved.model, atol=1e-7)
+    for read in (jaxdec.Result.node, jaxdec.Result.optimizer_state):
+        jax.tree.map(np.testing.assert_array_equal, read(new, -1), read(saved, 3))
+
+
+def test_a_finished_study_reads_only_the_models_that_it_returns(tmp_path, monkeypatch):
+    fields = dict(optimizer=optax.sgd, learning_rates=[0, 0.3, 99], seeds=1, workdir=tmp_path)
+    [new], read, result = compare(**fields), [], store.Store.result
+    monkeypatch.setattr(store.Store, "result", lambda x: read.append(x) or result(x))
+    [saved] = compare(**fields)
+    assert len(read) == 1
+    np.testing.assert_array_equal(saved.node(2), new.node(2))
