@@ -9,6 +9,7 @@ from scipy.special import log_softmax
 import jaxdec
 from jaxdec.errors import ConfigError
 from jaxdec.run.tasks import classification
+from jaxdec.trainer import arguments
 
 LOGITS = np.random.default_rng(0).normal(size=(4, 300)).astype("f")
 LABELS = np.array([0, 7, 255, 20])
@@ -59,3 +60,20 @@ def test_each_layer_that_is_passed_rngs_draws_its_own_mask():
     pure = jaxdec.models.take_apart(net)
     kept, _ = pure.apply(pure.params, pure.statistics, np.ones(10_000), key=jax.random.key(0))
     assert np.mean(kept != 0) == pytest.approx(0.5**3, abs=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_own", [False, True])
+def test_a_language_model_reports_the_perplexity_of_all_tokens(is_own):
+    inputs, labels = np.random.default_rng(0).integers(0, 11, (2, 8, 4))
+    labels[:4, 1:] = -1
+    model = jaxdec.models.Gpt((4,), 11, layers=1, heads=1, width=4, rngs=nnx.Rngs(0))
+    rows = {"inputs": inputs, "labels": labels}
+    test = jaxdec.each_node(lambda _: rows) if is_own else rows
+    fields = dict(train=rows, test=test, nodes=2, batch_size=4, eval_batch=4, lift="simulate")
+    run = arguments.parse(model, jaxdec.make_loss(), **fields).build()
+    found = run.evaluator.create()(*run.program.initial_model())
+    logs = log_softmax(nnx.jit(lambda model: model(inputs))(model), axis=-1)
+    expected = np.exp(-np.take_along_axis(logs, labels[..., None], -1)[labels >= 0].mean())
+    for name in "perplexity", "perplexity_nodes", "perplexity_node_mean":
+        np.testing.assert_allclose(found[f"eval/{name}"], expected, rtol=1e-3)

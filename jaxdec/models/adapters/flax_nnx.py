@@ -50,6 +50,11 @@ class NnxAdapter(Adapter):
     sown: PyTree
     pinned: frozenset[tuple[Path, str]]
 
+    @property
+    def module_type(self) -> type:
+        """The class of the module."""
+        return self.graph.nodes[0].type
+
     def merge(self, arrays: ModelArrays, key: jax.Array | None = None, train: bool = False) -> Any:
         streams = self.streams if key is None else _reseed_streams(self.streams, key)
         model = nnx.merge(self.graph, *arrays, streams, self.sown, copy=True)

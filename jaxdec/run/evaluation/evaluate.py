@@ -72,7 +72,7 @@ class Evaluation:
     ):
         self._weights_state, self._pooling = weights_state, pooling
         self._scored: Any = slice(None) if scored is None else scored
-        self._node_metrics = node_metrics
+        self._node_metrics, self._has_perplexity = node_metrics, objective.predicts_tokens
         self._placement, self._at_step = placement, objective.at_step
         self.test_sets = batches if isinstance(batches, Mapping) else {"": batches}
         self.recalibration = recalibration
@@ -334,7 +334,8 @@ class Evaluation:
             placed = batch, placement.replicate(np.uint32(number))
             pair = self._own_scores()((params, statistics), models, frozen, *placed)
             own_tests.add(sums, jax.tree.map(placement.fetch, pair), counts)
-        found = own_tests.summary(self._sum_over_all_nodes(sums), self._scored, self._pooling)
+        sums = self._sum_over_all_nodes(sums)
+        found = own_tests.summary(sums, self._scored, self._pooling, self._with_perplexity)
         if found and isinstance(batches, own_tests.OwnTests) and batches.joined is not None:
             of_mean, rows = [], []
             for group in _groups(batches.joined, self._group_size):
@@ -399,9 +400,16 @@ class Evaluation:
             for name in (every[0] if every else {})
         }
         if self._pooling is None or not sums:
-            return found
+            return self._with_perplexity(found)
         means = weighted_mean(sums, np.asarray(weights)[..., None], axis=0)
         return found | self._pooling.metrics(means, np.sum(weights, 0), found)
+
+    def _with_perplexity(self, metrics: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
+        """Adds the exponential of the mean loss, for a built-in language model."""
+        if not (self._has_perplexity and metrics):
+            return metrics
+        with np.errstate(over="ignore"):
+            return metrics | {"perplexity": np.exp(metrics[REPORTED])}
 
 
 def with_node_means(

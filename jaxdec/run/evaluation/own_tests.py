@@ -127,17 +127,18 @@ def add(sums: Sums, pair: Sequence[dict[str, np.ndarray]], counts: np.ndarray) -
 
 
 def summary(
-    sums: Sums, scored: Any = slice(None), pooling: Pooling | None = None
+    sums: Sums, scored: Any, pooling: Pooling | None, complete: Callable[[Sums], Sums]
 ) -> dict[str, np.ndarray]:
     """Returns the mean model's pooled metrics, and the nodes' with their mean and worst tenth.
 
     The worst nodes have the highest value of a loss, or the lowest of an accuracy. For any other
     metric, they are the nodes with the highest loss. Only the `scored` nodes with test data count.
+    `complete` adds the metrics that are derived from the others.
     """
     if not sums or not sums[WEIGHT][0, scored].any():
         return {}
-    of_nodes = _metrics({name: x[0] for name, x in sums.items()}, pooling)
-    found = _metrics({name: x[1, scored].sum(0) for name, x in sums.items()}, pooling)
+    of_nodes = complete(_metrics({name: x[0] for name, x in sums.items()}, pooling))
+    found = complete(_metrics({name: x[1, scored].sum(0) for name, x in sums.items()}, pooling))
     is_tested = np.zeros(sums[WEIGHT].shape[1], bool)
     is_tested[scored] = sums[WEIGHT][0, scored] > 0
     for name, values in of_nodes.items():

@@ -80,7 +80,8 @@ def make_loss(
       label_smoothing: The probability mass that is spread evenly over all classes, in [0, 1).
 
     Returns:
-      A function to pass to `jaxdec.fit` as `loss`. It also reports the accuracy.
+      A function to pass to `jaxdec.fit` as `loss`. It also reports the accuracy, and for a
+      `Gpt` or a `Transformer` the perplexity on test sets.
 
     Examples:
       >>> import jaxdec
@@ -108,6 +109,11 @@ def make_loss(
         return _means(_gpt_sums(model, features, labels, smoothing), labels)
 
     return cross_entropy
+
+
+def is_built_in(loss: Callable[..., Any]) -> bool:
+    """Returns whether `make_loss` has returned `loss`."""
+    return getattr(loss, "__code__", None) is make_loss().__code__
 
 
 def scores(

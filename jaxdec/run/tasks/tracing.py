@@ -21,10 +21,14 @@ from jaxdec.errors import ConfigError
 from jaxdec.models import builders
 from jaxdec.models.adapters import flax_linen
 from jaxdec.models.adapters.base import by_name, is_key, is_overwritten, pick_leaves, replace_leaves
+from jaxdec.models.adapters.flax_nnx import NnxAdapter
+from jaxdec.models.gpt import Gpt
 from jaxdec.models.pure import take_apart
 from jaxdec.models.stored_weights import StoredWeight, read_stored
+from jaxdec.models.transformer import Transformer
 from jaxdec.run.tasks import assignments, learned_state, metric_kinds, seed_state
 from jaxdec.run.tasks.assignments import ASSIGNED
+from jaxdec.run.tasks.classification import is_built_in
 from jaxdec.run.tasks.objective import (
     RETURNED_STATE,
     Objective,
@@ -104,6 +108,10 @@ def make_objective(
             ) from error
         found = trace(spans_nodes=True)
     found = dataclasses.replace(found, takes_step=takes_step(loss))
+    adapter = found.pure.adapter
+    kind = adapter.module_type if isinstance(adapter, NnxAdapter) else None
+    if kind in (Gpt, Transformer) and (has_only_means or is_built_in(loss)):
+        return dataclasses.replace(found, predicts_tokens=True)
     if has_only_means:
         return found
     return dataclasses.replace(found, pooling=metric_kinds.find(found, batch, train=True).pooling)
