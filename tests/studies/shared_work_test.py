@@ -53,7 +53,7 @@ def test_a_loop_gives_each_step_its_own_graph():
     "fields",
     [
         dict(topology=pairs, local_steps=2),
-        dict(topology=dict(name="random_regular", degree=2, redraw="step")),
+        dict(topology=dict(name="random_matching", redraw="step")),
         dict(topology="ring", participation=0.5),
     ],
     ids=["function", "redrawn", "absent"],
