@@ -131,7 +131,7 @@ def _from_odds(
         if 0 in trained:
             d_head += product(signed_NxV.T, (factor_Nx1 * jnp.float32(x_NxD)).astype(head.dtype))
         if 1 in trained:
-            d_x_NxD = factor_Nx1 * product(signed_NxV, head)
+            d_x_NxD: Any = factor_Nx1 * product(signed_NxV, head)
             d_x = d_x_NxD.astype(features.dtype).reshape(chunk[0].shape)
         return d_head, (jnp.where(counts_N, jnp.log1p(total_N), 0), counts_N & ~is_beaten_N, d_x)
 
