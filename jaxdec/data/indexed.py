@@ -395,6 +395,9 @@ class InOrder:
       shards: The number of devices that share a batch. A batch that they cannot share evenly must
         be held whole by each, so it is cut into batches of `size / shards` examples.
 
+    Attributes:
+      ranges: The index of each batch's first example, and that after its last.
+
     >>> [len(batch) for batch in InOrder(ArraySource(np.zeros(5), "test"), 2)]
     [2, 2, 1]
     """
@@ -408,14 +411,14 @@ class InOrder:
     ):
         self.examples = examples
         self._budget = budget or prefetch.Budget(bytes=prefetch.EVALUATION_BYTES)
-        self._ranges = []
+        self.ranges = []
         for first in range(0, len(examples), size):
             last = min(first + size, len(examples))
             rows = size // shards if (last - first) % shards else size
-            self._ranges += [(i, min(i + rows, last)) for i in range(first, last, rows)]
+            self.ranges += [(i, min(i + rows, last)) for i in range(first, last, rows)]
 
     def __len__(self) -> int:
-        return len(self._ranges)
+        return len(self.ranges)
 
     def __iter__(self) -> Iterator[Batch]:
         return self.only(range(len(self)))
@@ -432,9 +435,9 @@ class InOrder:
 
     def indices(self) -> list[np.ndarray]:
         """Returns where each batch's examples are in that split."""
-        return [in_whole(self.examples, np.arange(*ends))[1] for ends in self._ranges]
+        return [in_whole(self.examples, np.arange(*ends))[1] for ends in self.ranges]
 
     def only(self, numbers: Iterable[int]) -> Iterator[Batch]:
         """Returns the batches with the given numbers, without reading the others."""
-        chosen = [(self.examples, np.arange(*self._ranges[i])) for i in numbers]
+        chosen = [(self.examples, np.arange(*self.ranges[i])) for i in numbers]
         return iter(Selections(chosen, self._budget))

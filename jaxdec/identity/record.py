@@ -27,7 +27,8 @@ from jaxdec.topology import Topology, blocks
 Part = Literal["training", "frozen", "test data", "evaluation", "metrics", "weights", "precision"]
 Code = dict[Part, dict[str, Description]]
 SCORING = ("test data", "evaluation", "metrics")  # The parts on which training does not depend.
-RULES = 1  # See `Identity.rules`. Version 0 averaged every metric over batches.
+# See `Identity.rules`. Version 0 averaged every metric over batches, and version 1 some.
+RULES = 2
 
 _OPTIONS = ("enable_x64", "default_prng_impl", "threefry_partitionable", "random_seed_offset")
 _PRECISION = "jax_default_matmul_precision"

@@ -70,7 +70,7 @@ class Finished(NamedTuple):
 
 def _corrected(run: Run, old: Identity) -> list[Difference]:
     """Returns a difference if a saved run has metrics that jaxdec now computes in another way."""
-    curves = corrections.curves(run) if old.rules < record.RULES else ()
+    curves = corrections.curves(run, old.rules) if old.rules < record.RULES else ()
     text = "how jaxdec computes the metrics (see the changelog)"
     return [Difference("evaluation", text, curves=curves)] if curves else []
 

@@ -5,7 +5,8 @@ from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 from jaxdec.loop.reporting.callback_record import EVERY, Entry
-from jaxdec.loop.reporting.metrics import LOGGED, MARKS, OF_NODES, history_of, logged_by_callbacks
+from jaxdec.loop.reporting.metrics import LOGGED, MARKS, history_of, logged_by_callbacks
+from jaxdec.workdir.estimates import OF_NODES
 
 Record = dict[str, Any]
 

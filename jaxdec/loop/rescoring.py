@@ -22,7 +22,6 @@ from jaxdec.loop.reporting.metrics import (
     BEST_SCORES,
     LOGGED,
     MARKS,
-    OF_NODES,
     RunLog,
     history_of,
     logged_by_callbacks,
@@ -38,6 +37,7 @@ from jaxdec.run import device_memory, loss_weights
 from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.run import Run
 from jaxdec.workdir import best, workdir
+from jaxdec.workdir.estimates import OF_NODES
 from jaxdec.workdir.state import TrainState
 
 

@@ -5,6 +5,7 @@ from collections.abc import Collection, Sequence
 from jaxdec import storage
 from jaxdec.config import factories
 from jaxdec.errors import ConfigError, print_warning
+from jaxdec.migration.former_scores import other_than_means
 from jaxdec.migration.runs import predates_descriptions
 from jaxdec.run.evaluation.evaluate import logged_prefix
 from jaxdec.run.run import Run
@@ -30,7 +31,7 @@ def of_run(run: Run) -> list[str]:
     has_shares = settings.config.node_microbatches is not None
     is_default = not settings.recalibrate_batches and settings.participation == 1
     applies = {
-        "test batches": is_recut and run.evaluator.other_than_means,
+        "test batches": is_recut and other_than_means(run.evaluator.trace),
         "eval_examples": is_subset or (most and dataset.own_test_sets),
         "the nodes' weights": settings.has_masses and program.masses is not None,
         "unequal shares": has_shares and (named.gossips or named.delayed),
@@ -41,16 +42,19 @@ def of_run(run: Run) -> list[str]:
     return [name for name in applies if applies[name]]
 
 
-def curves(run: Run) -> tuple[str, ...]:
-    """Names the logged metrics that 0.12 got wrong, or with "eval/" all test metrics."""
+def curves(run: Run, rules: int) -> tuple[str, ...]:
+    """Names the logged metrics that earlier `rules` got wrong, or with "eval/" all test metrics."""
     program, dataset = run.program, run.data.dataset
+    prefixes = map(logged_prefix, (*dataset.test_sets, *dataset.own_test_sets))
+    tested = [x + name for x in prefixes for name in other_than_means(run.evaluator.trace)]
+    if rules:
+        return tuple(tested)
     pooling = program.objective.pooling
     trained = [f"train/{name}" for name in (pooling.names if pooling else ())]
     replaced_weights = program.recalibrate_batches and program.objective.without_batches
     if replaced_weights or (dataset.own_test_sets and run.settings.engine == "host"):
         return *trained, "eval/"
-    prefixes = map(logged_prefix, (*dataset.test_sets, *dataset.own_test_sets))
-    return *trained, *(x + name for x in prefixes for name in run.evaluator.other_than_means)
+    return *trained, *tested
 
 
 def is_old(folder: storage.Path, found: Collection[str] = ()) -> bool:

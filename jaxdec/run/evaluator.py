@@ -4,7 +4,7 @@ import collections
 import copy
 import dataclasses
 import functools
-import itertools
+import math
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -13,21 +13,21 @@ import numpy as np
 
 from jaxdec._typing import PyTree
 from jaxdec.data import Batch, Examples, prefetch, sources
-from jaxdec.data.dataset import sample
+from jaxdec.data.dataset import abstract_batch, sample
 from jaxdec.data.indexed import InOrder
-from jaxdec.data.normalize import format_shapes
+from jaxdec.data.normalize import format_shapes, leading_sizes
 from jaxdec.run.evaluation import drawing, eval_batches
+from jaxdec.run.evaluation.all_rows import Trace
+from jaxdec.run.evaluation.by_batches import ByBatches
 from jaxdec.run.evaluation.evaluate import Evaluation, NodeMetrics
 from jaxdec.run.evaluation.own_tests import OwnTests
+from jaxdec.run.evaluation.plans import Planner, Plans
 from jaxdec.run.evaluation.recalibration import pool_batches, rounds
 from jaxdec.run.evaluation.small_evaluation import SmallEvaluation
+from jaxdec.run.evaluation.tally import Pass
 from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
-from jaxdec.run.tasks import metric_kinds
-from jaxdec.run.tasks.metric_kinds import MetricKinds
 from jaxdec.workdir.state import TrainState
-
-_test_metrics = functools.partial(metric_kinds.find, train=False)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -49,8 +49,11 @@ class Evaluator:
     def create(self) -> Evaluation:
         """Returns the evaluation of the run's test data."""
         program, dataset = self.program, self.data.dataset
-        batches: dict[str, Any] = {k: self._test_batches(x) for k, x in dataset.test_sets.items()}
-        batches |= {name: self._own_batches(x) for name, x in dataset.own_tests(program.own_nodes)}
+        batches: dict[Pass, Iterable[Batch]] = {}
+        for name, test in dataset.test_sets.items():
+            batches |= self._passes(name, test)
+        for name, own in dataset.own_tests(program.own_nodes):
+            batches[Pass(name, self._of_means)] = self._own_batches(name, own)
         if not program.recalibrate_batches:
             return self._evaluation(batches)
         streams = self.data.streams()
@@ -62,16 +65,20 @@ class Evaluator:
     def lower(self) -> dict[str, jax.stages.Lowered]:
         """Lowers the jitted functions of an evaluation, keyed by name. Empty without test data."""
         state = self.program.abstract_state()
-        test = max(self.data.dataset.test_sets.values(), key=len, default=None)
-        if not test:
+        tests = self.data.dataset.test_sets
+        name = max(tests, key=lambda name: len(tests[name]), default="")
+        if not tests.get(name):
             return {}
-        if isinstance(test, list):
-            batch = test[0]
-        else:
-            rows = min(self.rows, self.program.settings.eval_examples or len(test), len(test))
+        each, batches = next(iter(self._passes(name, tests[name]).items()))
+        if isinstance(batches, InOrder):
+            rows = each.size or batches.ranges[0][1]
             rows += -rows % self._batch_shards
-            batch = jax.tree.map(lambda x: x.update(shape=(rows, *x.shape[1:])), self._microbatch)
-        return self._evaluation({}).lower(state.params, state.statistics, batch)
+            has_only_means = self.program.objective.has_only_means
+            like = self._microbatch if has_only_means else _example(batches.examples)
+            batch = abstract_batch(like, rows)
+        else:
+            batch, _ = next(each.batches(batches))
+        return self._evaluation({}).lower(state.params, state.statistics, batch, each.plan)
 
     def programs(self) -> Iterator[jax.stages.Lowered]:
         """Lowers what the first evaluation on one accelerator would compile.
@@ -92,10 +99,6 @@ class Evaluator:
     def rows(self) -> int:
         """The number of test examples that a node evaluates at a time."""
         program, replicas = self.program, self.program.placement.nodes_per_device
-        if self._is_coupled:
-            return program.settings.eval_batch or eval_batches.coupled_rows(
-                self._kinds.bytes_per_row
-            )
         return program.settings.eval_batch or self._once(
             eval_batches.default_rows, self._microbatch, self._batch_shards, replicas
         )
@@ -117,21 +120,29 @@ class Evaluator:
         return {f"eval/{name}": score for name, score in scores.items()}
 
     @property
-    def other_than_means(self) -> list[str]:
-        """The names of the test metrics that are not means over the examples."""
-        pooling = self._kinds.pooling
-        return sorted(self._kinds.coupled.union(pooling.names if pooling else ()))
+    def trace(self) -> Trace | None:
+        """The loss on a shared test set, or else on a training batch, unless it is built in."""
+        dataset = self.data.dataset
+        if self.program.objective.has_only_means or not (
+            dataset.test_sets or dataset.own_test_sets
+        ):
+            return None
+        test = next(filter(None, dataset.test_sets.values()), None)
+        if trace := test and self._plans(self._sampled(test)).trace:
+            return trace
+        return self._planner(self._microbatch, eval_batches.row_count(self._microbatch), 1).trace
 
     @property
-    def _is_coupled(self) -> bool:
-        return bool(self._kinds.coupled)
+    def _of_means(self) -> ByBatches:
+        return ByBatches(has_perplexity=self.program.objective.predicts_tokens)
 
     @functools.cached_property
-    def _kinds(self) -> MetricKinds:
-        dataset = self.data.dataset
-        if not (dataset.test_sets or dataset.own_test_sets):
-            return MetricKinds(None)
-        return self._once(_test_metrics, self._microbatch)
+    def _planner(self) -> Planner:
+        program, is_quiet = self.program, not self.program.processes.is_first
+        sizes = {} if program.placement.mesh is None else program.placement.mesh.shape
+        if sizes.get("data", 1) * sizes.get("model", 1) == 1:
+            return Planner(program.objective, None, self.shared, is_quiet)
+        return Planner(program.mesh_objective, program.placement, {}, is_quiet)
 
     def _once(self, trace: Callable[..., Any], *arguments: Any) -> Any:
         """Returns `trace(objective, *arguments)`, which another run may have computed."""
@@ -143,7 +154,7 @@ class Evaluator:
     def _batch_shards(self) -> int:
         """The number of a node's devices, if they may change the size of a test batch, or 1."""
         settings = self.program.settings
-        is_fixed = self.program.placement.mesh is None or settings.eval_batch or self._is_coupled
+        is_fixed = self.program.placement.mesh is None or settings.eval_batch
         return 1 if is_fixed else settings.mesh.batch_shards
 
     @property
@@ -182,36 +193,75 @@ class Evaluator:
         joined = (jax.tree.map(lambda *x: np.concatenate(x), *own) for own in alike)
         return [rounds(batch, parts, self.program.placement.n) for batch in joined]
 
-    def _test_batches(self, test: Examples | list[Batch]) -> Iterable[Batch]:
+    def _passes(self, name: str, test: Examples | list[Batch]) -> dict[Pass, Iterable[Batch]]:
+        """Returns the passes over a test set: one for its exact metrics, and one for estimates."""
+        settings, planner = self.program.settings, self._planner
+        if not (test := self._sampled(test)):
+            return {}
+        if self.program.objective.has_only_means:
+            return {Pass(name, self._of_means): self._batches(test, self.rows, self._batch_shards)}
+
+        def estimates(first: Batch, count: int, exact: frozenset[str], reason: str) -> Pass:
+            if count > 1:
+                planner.explain(name, exact, reason)
+            return Pass(name, planner.estimates(first, exact), is_estimate=count > 1)
+
+        like, plans, found = _example(test), self._plans(test), {}
+        if plans.exact is not None:
+            is_list = isinstance(test, list)
+            size = max(map(eval_batches.row_count, test)) if is_list else self._even_rows(len(test))
+            batches = self._batches(test, size)
+            first = abstract_batch(like, size)
+            instead = functools.partial(estimates, first, len(batches), frozenset())
+            found[Pass(name, plans.exact, size, instead=instead)] = batches
+        if plans.reason is not None:
+            rows = self.rows
+            if plans.bytes_per_row:
+                rows = settings.eval_batch or eval_batches.coupled_rows(plans.bytes_per_row)
+            if not plans.keeps_order:
+                is_list = isinstance(test, list)
+                test = drawing.from_batches(test) if is_list else drawing.in_batches(test, rows)
+            batches = self._batches(test, rows, 1 if plans.bytes_per_row else self._batch_shards)
+            first = like if isinstance(test, list) else abstract_batch(like, min(rows, len(test)))
+            exact = frozenset(plans.exact.names if plans.exact else ())
+            each = estimates(first, len(batches), exact, plans.reason)
+            found[each._replace(bytes=rows * plans.bytes_per_row)] = batches
+        return found
+
+    def _sampled(self, test: Examples | list[Batch]) -> Any:
         most = self.program.settings.eval_examples
-        if isinstance(test, list):  # The batches of an iterator are not resized.
-            return drawing.from_batches(test) if self._draws_rows else test
-        examples = self._drawn(test if most is None else sample(test, most))
-        return InOrder(examples, self.rows, self._test_budget, self._batch_shards)
+        return test if most is None or isinstance(test, list) else sample(test, most)
 
-    @property
-    def _draws_rows(self) -> bool:
-        """Whether it matters which examples share a batch, and the user has not arranged them."""
-        return self._is_coupled and not self._kinds.has_groups
+    def _plans(self, test: Examples | list[Batch]) -> Plans:
+        settings, rows = self.program.settings, len(test)
+        if isinstance(test, list):
+            if not _have_equal_rows(test):
+                return Plans(None, "its batches do not have rows of one shape")
+            rows = sum(map(eval_batches.row_count, test))
+        return self._planner(_example(test), rows, settings.nodes + 1)
 
-    def _drawn(self, examples: Examples) -> Examples:
-        return drawing.in_batches(examples, self.rows) if self._draws_rows else examples
+    def _even_rows(self, count: int) -> int:
+        """Returns the size of equal batches that hold `count` rows with the least padding."""
+        settings = self.program.settings
+        size = math.ceil(count / math.ceil(count / self.rows))
+        shards = 1 if self.program.placement.mesh is None else settings.mesh.batch_shards
+        return min(size + -size % shards, self.rows)
 
-    def _own_batches(self, own: list[Examples | None]) -> OwnTests:
-        program, settings, joined = self.program, self.program.settings, None
-        if most := settings.eval_examples:
+    def _batches(self, test: Any, rows: int, shards: int = 1) -> InOrder | list[Batch]:
+        # The batches of an iterator are not resized.
+        return test if isinstance(test, list) else InOrder(test, rows, self._test_budget, shards)
+
+    def _own_batches(self, name: str, own: list[Examples | None]) -> OwnTests:
+        program = self.program
+        if most := program.settings.eval_examples:
             own = [each and sample(each, most) for each in own]
-        if self._is_coupled and len(own) == settings.nodes:
-            scored = own if settings.scored is None else itertools.compress(own, settings.scored)
-            if len(parts := [each for each in scored if each]) > 1:
-                joined = InOrder(self._drawn(drawing.Joined(parts)), self.rows, self._test_budget)
-        own = [each and self._drawn(each) for each in own]
-        arguments = own, program.placement, self.rows, self._microbatch, self._test_budget
-        return OwnTests(*arguments, coupled=self._kinds.coupled, joined=joined)
+        planner = None if program.objective.has_only_means else self._planner
+        arguments = program.placement, self.rows, self._microbatch, self._test_budget
+        return OwnTests(name, own, *arguments, planner, self._of_means, program.settings.eval_batch)
 
     def _evaluation(
         self,
-        batches: dict[str, Iterable[Batch]],
+        batches: dict[Pass, Iterable[Batch]],
         recalibration: Callable[[], list[list[Batch]]] | None = None,
     ) -> Evaluation:
         program, settings = self.program, self.program.settings
@@ -222,7 +272,7 @@ class Evaluator:
         if make is Evaluation and program.is_small and node_metrics == "own":
             make = SmallEvaluation
         placement = program.placement
-        size = self.rows * self._kinds.bytes_per_row if self._is_coupled else 0
+        size = max((each.bytes for each in batches), default=0)
         if placement.nodes_per_device > max(1, eval_batches.SMALL_BYTES // max(1, size)):
             placement = dataclasses.replace(placement, vmapped=False)  # The nodes take turns.
         evaluation = make(
@@ -235,15 +285,25 @@ class Evaluator:
             node_metrics=node_metrics,
             weights_state=not program.pushes,
             scored=settings.scored,
-            pooling=self._kinds.pooling,
         )
         is_plain = make in (Evaluation, SmallEvaluation) and placement.mesh is None
         if not is_plain or jax.tree.leaves(program.model.frozen):
             return evaluation
         options = repr(placement), node_metrics, program.pushes, repr(settings.config.scored_nodes)
         device = jax.config.values["jax_default_device"]
-        key = make, *options, bool(recalibration), self._kinds.pooling, device
+        key = make, *options, bool(recalibration), device
         # The earlier one has the compiled functions.
         earlier = copy.copy(self.shared.setdefault(key, evaluation))
         earlier.test_sets, earlier.recalibration = evaluation.test_sets, recalibration
         return earlier
+
+
+def _example(test: Examples | list[Batch]) -> Batch:
+    return test[0] if isinstance(test, list) else test.take(np.zeros(1, int))
+
+
+def _have_equal_rows(batches: list[Batch]) -> bool:
+    """Returns whether batches can be concatenated along their first axis."""
+    if any(len(sizes) > 1 or sizes == [0] for sizes in map(leading_sizes, batches)):
+        return False
+    return len({repr(abstract_batch(batch, 1)) for batch in batches}) == 1

@@ -15,6 +15,7 @@ from jaxdec.loop.results.result import Result
 from jaxdec.studies import conditions, criteria, quantities, tables, tuning
 from jaxdec.studies.layout import TableLayout
 from jaxdec.studies.outcome import BYTES, RATE, SECONDS, Outcome, mean_and_error, usable
+from jaxdec.workdir.estimates import ESTIMATE
 
 with epy.lazy_imports():  # They take a second, and only plots and tables need them.
     import matplotlib
@@ -186,7 +187,8 @@ class Comparison:
             *quantities.settings(self.rows),
             *quantities.scores(self.rows, y, self._title(y), sign),
         ]
-        for metric in [name for name in self._columns if has_all_metrics and name != y]:
+        others = [name for name in self._columns if name != y and not name.endswith(ESTIMATE)]
+        for metric in others if has_all_metrics else ():
             shown.append(quantities.scores(self.rows, metric, self._title(metric), None)[0])
         if reach is not None:
             for link, axis in self._axes(x, **time)[0].items():

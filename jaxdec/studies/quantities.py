@@ -17,6 +17,7 @@ from jaxdec.studies.tuning import MethodResult
 
 with epy.lazy_imports():
     from matplotlib import ticker
+from jaxdec.workdir.estimates import is_estimate
 
 Rows = Mapping[str, MethodResult]
 Cell = tuple[str, int]  # The name of a row, and the index of a column of conditions.
@@ -74,7 +75,11 @@ def scores(rows: Rows, metric: str, title: str, sign: int | None) -> tuple[Quant
     gaps = tables.estimates({name: np.multiply(x, scale) for name, x in paired.items()}, "+")
     for (name, j), own in paired.items():
         gaps[name, j] += f" ({len(own)} paired)" * (0 < len(own) < len(finals[name]))
-    score = Quantity(title + " (%)" * (scale == 100), texts, best, is_score=True)
+    is_estimated = any(
+        is_estimate(metric, run.metrics) for row in rows.values() for run in row.runs
+    )
+    title += " (%)" * (scale == 100) + " (estimate)" * is_estimated
+    score = Quantity(title, texts, best, is_score=True)
     return score, Quantity("minus first", gaps, is_score=True)
 
 

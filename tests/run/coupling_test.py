@@ -1,7 +1,5 @@
 """A model's test score does not depend on the layout, even if its loss couples examples."""
 
-import importlib
-
 import hypothesis
 import jax
 import jax.numpy as jnp
@@ -11,10 +9,7 @@ import pytest
 from hypothesis import strategies as st
 
 import jaxdec
-from jaxdec.config.completion import complete_config, with_overrides
-from jaxdec.run.build import build
-from jaxdec.run.evaluation import eval_batches
-from jaxdec.run.tasks import metric_kinds
+from jaxdec.run.evaluation import eval_batches, plans
 from jaxdec.run.tasks.tracing import make_objective
 from jaxdec.trainer import arguments
 from tests.support.seeds import first_seed
@@ -73,22 +68,15 @@ def plain_loop(metric, data, rows):
     return np.average(scores, weights=sizes)
 
 
+@pytest.mark.filterwarnings("ignore:the model or loss uses axis_name")
 @pytest.mark.parametrize("name", COUPLED | SEPARABLE)
-def test_tracing_finds_the_losses_that_couple_examples(name):
-    made = make_objective(W, loss_of((COUPLED | SEPARABLE)[name]), DATA)
-    kinds = metric_kinds.find(made, DATA, train=False)
-    assert (bool(kinds.coupled), kinds.pooling, made.pooling) == (name in COUPLED, None, None)
-
-
-@pytest.mark.slow
-@pytest.mark.weekly("imagenet_decentlam", "transformer_wmt14")
-@pytest.mark.parametrize("name", ["gpt2_small", "imagenet_decentlam", "transformer_wmt14"])
-def test_the_built_in_tasks_keep_their_small_test_batches(name):
-    config = complete_config(importlib.import_module(f"configs.{name}").get_config())
-    run = build(with_overrides(config, lift="simulate"), abstract=True)
-    for train in (False, True):
-        kinds = metric_kinds.find(run.program.objective, run.program.batches[-1], train=train)
-        assert (kinds.pooling, kinds.coupled) == (None, set())
+def test_a_score_is_that_of_all_rows_and_the_training_log_needs_no_sums(name):
+    metric = (COUPLED | SEPARABLE)[name]
+    found = evaluate(metric, DATA, nodes=1, batch_size=75, eval_batch=16)
+    expected = plain_loop(lambda p, y: jax.tree.leaves(metric(p, y))[0], DATA, 75)
+    np.testing.assert_allclose(found["eval/loss"], expected, rtol=1e-4, atol=1e-6)
+    assert "eval/loss_is_estimate" not in found
+    assert make_objective(W, loss_of(metric), DATA).pooling is None
 
 
 @pytest.mark.slow
@@ -96,8 +84,9 @@ def test_the_built_in_tasks_keep_their_small_test_batches(name):
 @pytest.mark.filterwarnings("ignore:the model or loss uses axis_name")
 @pytest.mark.parametrize("draw", range(4))
 @pytest.mark.parametrize("lift", ["simulate", "mesh"])
-def test_a_drawn_layout_scores_as_a_plain_loop(lift, draw, monkeypatch):
+def test_a_drawn_layout_estimates_as_a_plain_loop(lift, draw, monkeypatch):
     monkeypatch.setattr(eval_batches, "SMALL_BYTES", 1)  # The model counts as a large one.
+    monkeypatch.setattr(plans, "MOST_BYTES", 0)
 
     @hypothesis.seed(first_seed() + draw)
     @hypothesis.settings(
@@ -128,14 +117,17 @@ def test_a_node_does_not_gather_the_test_batches_of_others():
     np.testing.assert_allclose(found["eval/loss_nodes"], expected, rtol=1e-5)
 
 
-def test_an_own_test_set_is_cut_only_at_eval_batch():
+def test_an_own_test_set_is_cut_only_at_eval_batch(monkeypatch):
+    monkeypatch.setattr(plans, "MOST_BYTES", 0)
     own = [jax.tree.map(lambda x, n=n: x[:n], DATA) for n in (15, 35)]
     found = evaluate(COUPLED["ranks"], jaxdec.each_node(own.__getitem__), nodes=2, eval_batch=20)
     expected = [plain_loop(COUPLED["ranks"], each, 20) for each in own]
     np.testing.assert_allclose(found["eval/loss_nodes"], expected, rtol=1e-5)
 
 
-def test_a_loss_that_pairs_neighbours_keeps_them_together():
+def test_a_loss_that_pairs_neighbours_keeps_them_together(monkeypatch):
+    monkeypatch.setattr(plans, "MOST_BYTES", 0)
+
     def difference(p, y):
         return jnp.diff(y.reshape(-1, 2)).max()
 

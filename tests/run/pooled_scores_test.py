@@ -10,7 +10,8 @@ from flax import nnx
 from hypothesis import strategies as st
 
 import jaxdec
-from jaxdec.run.tasks import metric_kinds
+from jaxdec.run.evaluation import plans
+from jaxdec.run.tasks import pooled_metrics
 from jaxdec.run.tasks.tracing import make_objective
 from jaxdec.trainer import arguments
 from tests.peers.conftest import hub  # noqa: F401
@@ -105,8 +106,8 @@ def test_no_score_depends_on_the_order_or_the_layout(lift, draw):
         found = evaluate(loss, test, lift=lift, **layout)
         for name in ["eval/{}"] + ["eval/{}_nodes"] * (form != "own"):
             assert_close(found, reference(DATA), name)
-            if is_coupled:  # The standard errors are below 0.005 for the AUC, and 0.01 for R².
-                assert_close(found, reference(DATA, estimates), name, atol=0.03)
+            if is_coupled:
+                assert_close(found, reference(DATA, estimates), name)
 
     check()
 
@@ -130,10 +131,16 @@ def test_a_batch_of_one_row_is_pooled_too():
 
 
 @pytest.mark.parametrize("form", ["arrays", "iterator"])
-def test_a_ranking_is_estimated_from_random_batches_of_a_sorted_test_set(form):
+def test_a_ranking_is_estimated_from_random_batches_of_a_sorted_test_set(form, monkeypatch):
+    monkeypatch.setattr(plans, "MOST_BYTES", 2**12)
     test = DATA if form == "arrays" else map(rows, np.split(np.arange(960), 8))
     found = evaluate(loss_with(exact_metrics, estimates), test, nodes=1, eval_batch=120)
     assert_close(found, reference(DATA, estimates), atol=0.03)
+    assert_close(found, reference(DATA))
+    assert [x for x in found if x.endswith("_is_estimate")] == [
+        "eval/auc_is_estimate",
+        "eval/r2_is_estimate",
+    ]
 
 
 def fit(loss, model=ONE, nodes=4, **fields):
@@ -207,7 +214,9 @@ def test_a_function_of_the_loss_is_pooled_even_if_the_batch_size_is_fixed():
     assert history["train/perplexity"][30] == pytest.approx(np.exp(history["train/loss"][30]), 1e-5)
 
 
-def test_a_function_of_a_loss_that_couples_examples_is_that_of_the_reported_loss():
+def test_a_function_of_a_loss_that_couples_examples_is_that_of_the_reported_loss(monkeypatch):
+    monkeypatch.setattr(plans, "MOST_BYTES", 0)
+
     def loss(w, batch):
         mean = (jnp.sort(w * batch["x"]) * batch["y"]).mean()
         return mean, {"perplexity": jnp.exp(mean)}
@@ -216,7 +225,9 @@ def test_a_function_of_a_loss_that_couples_examples_is_that_of_the_reported_loss
     assert found["eval/perplexity"] == pytest.approx(np.exp(found["eval/loss"]), 1e-5)
 
 
-def test_a_loss_with_other_equations_for_some_batches_is_averaged_with_a_warning():
+def test_a_loss_with_other_equations_for_some_batches_is_averaged_with_a_warning(monkeypatch):
+    monkeypatch.setattr(plans, "MOST_BYTES", 0)
+
     def loss(w, batch):
         mean = (w * batch["x"]).mean()
         return mean, {"odd": jnp.exp(mean) if len(batch["x"]) > 60 else mean}
@@ -244,7 +255,6 @@ def test_a_loss_with_other_equations_for_some_batches_is_averaged_with_a_warning
 )
 def test_sums_are_found_in_other_forms(metric):
     made = make_objective(ONE, lambda w, batch: metric(w * batch["x"], batch["y"]), DATA)
-    kinds = metric_kinds.find(made, DATA, train=False)
-    assert (kinds.pooling.names, kinds.coupled) == (("loss",), set())
+    assert pooled_metrics.find(made, DATA, train=True).names == ("loss",)
     found = evaluate(lambda w, b: metric(w * b["x"], b["y"]), DATA, nodes=1, eval_batch=40)
     assert found["eval/loss"] == pytest.approx(float(metric(DATA["x"], Y)), 1e-3)

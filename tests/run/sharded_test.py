@@ -22,7 +22,7 @@ import jaxdec
 from jaxdec.errors import ConfigError
 from jaxdec.models.pure import arrays
 from jaxdec.run.build import build
-from jaxdec.run.evaluation import eval_batches
+from jaxdec.run.evaluation import eval_batches, plans
 from jaxdec.trainer import arguments
 from jaxdec.workdir.array_names import named_leaves
 from tests.support import runs
@@ -239,7 +239,8 @@ def test_any_optimizer_state_is_sharded(name):
     assert {x.size // x.addressable_data(0).size for x in large} == {8}
 
 
-def test_the_mean_model_sees_each_test_batch_on_one_node():
+def test_the_mean_model_sees_each_test_batch_on_one_node(monkeypatch):
+    monkeypatch.setattr(plans, "MOST_BYTES", 0)  # The callback then gets the batches.
     seen = []
 
     def watched(w, x):
@@ -259,7 +260,8 @@ def test_the_default_test_batch_shrinks_to_the_training_microbatch(monkeypatch):
     assert make_run(Linen()).evaluator.rows == 1000
     monkeypatch.setattr(eval_batches, "SMALL_BYTES", 1000)
     run = make_run(Linen(), batch_size=32, accumulate=2)
-    assert [len(batch) for batch in run.evaluator.create().test_sets[""]] == [8] * 5 + [2, 1]
+    [batches] = run.evaluator.create().test_sets.values()
+    assert [len(batch) for batch in batches] == [8] * 5 + [3]
     step, *others = (
         each.compile().memory_analysis().temp_size_in_bytes
         for each in (run.program.lower(0), *run.evaluator.lower().values())

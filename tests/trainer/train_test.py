@@ -31,7 +31,9 @@ from jaxdec.loop.run_context import keep_compiled
 from jaxdec.planning.runtime.traces import step_seconds
 from jaxdec.run.build import build
 from jaxdec.run.compiled_step import TrainStep
+from jaxdec.run.evaluation.by_batches import ByBatches
 from jaxdec.run.evaluation.evaluate import Evaluation
+from jaxdec.run.evaluation.tally import Pass
 from jaxdec.run.node_step import make_node_step
 from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.tasks.classification import token_scores
@@ -649,7 +651,9 @@ def test_the_mean_model_is_evaluated_and_each_node_is():
     batches = [test.take(np.array(rows)) for rows in ([0, 1], [2])]
     made = make_objective(jnp.ones(()), loss, batches[0])
     params = jax.tree.map(lambda _: jnp.asarray([4.0, 0.0]), made.pure.params)
-    found = Evaluation(made, Placement(2), batches)(params, made.pure.statistics)
+    found = Evaluation(made, Placement(2), {Pass("", ByBatches()): batches})(
+        params, made.pure.statistics
+    )
     expected = np.log1p(np.exp(-np.asarray([2.0, 4.0, 0.0])))
     np.testing.assert_allclose(found["eval/loss"], expected[0], rtol=1e-5)
     np.testing.assert_allclose(found["eval/loss_nodes"], expected[1:], rtol=1e-5)
@@ -667,7 +671,8 @@ def test_the_mean_model_may_be_evaluated_on_a_part_of_the_test_split():
     )
     assert found["eval/accuracy"] == pytest.approx(np.mean(logits.argmax(-1) == batch["labels"]))
     whole = build(_config(lift="simulate", eval_examples=5000)).evaluator.create()
-    assert sum(len(batch["labels"]) for batch in whole.test_sets[""]) == 360
+    [batches] = whole.test_sets.values()
+    assert sum(len(batch["labels"]) for batch in batches) == 360
 
 
 def test_label_smoothing_is_of_the_training_loss():

@@ -1,8 +1,8 @@
 """Evaluates a run whose nodes are MPI processes, without gathering their models."""
 
-import itertools
+import functools
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import jax
@@ -10,13 +10,12 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdec._typing import PyTree
-from jaxdec.data.indexed import InOrder
 from jaxdec.distributed.placement import REPLICATED
 from jaxdec.distributed.world import World
 from jaxdec.models.adapters.base import by_name, is_overwritten, replace_leaves
 from jaxdec.nodes import stacking
-from jaxdec.run.evaluation.eval_batches import row_count
 from jaxdec.run.evaluation.evaluate import Evaluation, with_node_means
+from jaxdec.run.evaluation.tally import Pass, Tally, metrics_of
 
 
 class MpiEvaluation(Evaluation):
@@ -69,6 +68,7 @@ class MpiEvaluation(Evaluation):
 
     def _evaluate(
         self,
+        each: Pass,
         batches: Iterable[PyTree],
         mean: Callable[[], PyTree],
         params: PyTree,
@@ -79,47 +79,42 @@ class MpiEvaluation(Evaluation):
         del mean  # It would keep the mean model there.
         world = self._world
         own_share = slice(world.members.index(world.rank), None, len(world.members))
-        of_mean = self._score(self.mean_model(params, statistics), frozen, batches, own_share)
-        of_own = []
+        of_mean = self._score(self.mean_model(params, statistics), frozen, each, batches, own_share)
+        of_own = {}
         if self._node_metrics == "own":
             own_model = jax.tree.map(lambda x: np.asarray(x)[0], (params, statistics))
-            of_own = self._score(self._place(own_model), frozen, batches, slice(None))
-
-        def means(scored: list[Any]) -> dict[str, np.ndarray]:
-            return self._weighted_means([x for _, x in scored], [rows for rows, _ in scored])
+            tally = self._score(self._place(own_model), frozen, each, batches, slice(None))
+            of_own = metrics_of(each.plan, tally)[0]
 
         def combine(reports: list[Any]) -> dict[str, np.ndarray]:
-            found = means([each for _, share in reports for each in share])
+            found = metrics_of(each.plan, Tally.joined(share for _, share in reports))[0]
             if self._node_metrics != "own":
                 return self._without_own_metrics(found, len(reports))
             of_nodes = {k: np.array([own[k] for own, _ in reports]) for k in found}
             return found | with_node_means(of_nodes)
 
-        return world.reduce((means(of_own), of_mean), combine)
+        return world.reduce((of_own, of_mean.as_message()), combine)
 
-    def _sum_over_all_nodes(self, sums: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
-        def join(every: list[dict[str, np.ndarray]]) -> dict[str, np.ndarray]:
-            untested = {name: np.zeros_like(x) for name, x in max(every, key=len).items()}
-            return {k: np.hstack([each.get(k, x) for each in every]) for k, x in untested.items()}
+    def _of_one_batch(
+        self, numbered: Sequence[Any], mean: Callable[[], PyTree], *arguments: PyTree
+    ) -> PyTree:
+        uncached = functools.partial(self.mean_model, *arguments[:2])
+        return super()._of_one_batch(numbered, uncached, *arguments)
 
-        return self._world.reduce(sums, join)
+    def _of_all_nodes[T](self, own: list[T]) -> tuple[list[T], int]:
+        world = self._world
+        everyone = world.reduce(own, lambda every: [x for each in every for x in each])
+        return everyone, world.members.index(world.rank)
 
     def _score(
-        self, model: PyTree, frozen: PyTree, batches: Iterable[PyTree], share: slice
-    ) -> list[tuple[int, dict[str, Any]]]:
-        """Returns the number of examples and the model's metrics for each of `batches[share]`."""
-        scored = []
-        chosen: Iterable[tuple[int, PyTree]]
-        if isinstance(batches, InOrder):  # The other batches are not even read.
-            numbers = range(len(batches))[share]
-            chosen = zip(numbers, batches.only(numbers), strict=True)
-        else:
-            chosen = itertools.islice(enumerate(batches), share.start, None, share.step)
-        for number, batch in chosen:
-            specs = self._placement.row_specs(batch), REPLICATED
-            [scores] = self._score_mean(model, frozen, [(batch, np.uint32(number))], specs)
-            scored.append((row_count(batch), jax.device_get(scores)))
-        return scored
+        self, model: PyTree, frozen: PyTree, each: Pass, batches: Iterable[PyTree], share: slice
+    ) -> Tally:
+        """Returns the tally of a model on `batches[share]`."""
+        tally = Tally()
+        for numbered in each.batches(batches, share):
+            tally.add(self._score_mean(model, frozen, [numbered])[0], numbered[1])
+            tally.wait()
+        return tally
 
 
 def _average(world: World, tree: PyTree) -> PyTree:

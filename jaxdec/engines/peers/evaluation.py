@@ -1,6 +1,6 @@
 """Evaluates a peer's model, without the copy that the mean of several nodes takes on the device."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import jax
@@ -8,8 +8,10 @@ import numpy as np
 
 from jaxdec._typing import PyTree
 from jaxdec.distributed.placement import REPLICATED, uncached_to_host
-from jaxdec.run.evaluation.eval_batches import row_count
 from jaxdec.run.evaluation.evaluate import Evaluation
+from jaxdec.run.evaluation.own_tests import OwnTests
+from jaxdec.run.evaluation.tally import Pass, Tally
+from jaxdec.run.tasks.objective import WEIGHT
 
 
 class PeerEvaluation(Evaluation):
@@ -37,6 +39,7 @@ class PeerEvaluation(Evaluation):
 
     def _evaluate(
         self,
+        each: Pass,
         batches: Iterable[PyTree],
         mean: Callable[[], PyTree],
         params: PyTree,
@@ -44,19 +47,21 @@ class PeerEvaluation(Evaluation):
         frozen: PyTree,
     ) -> dict[str, np.ndarray]:
         if self.recalibration:
-            found = super()._evaluate(batches, mean, params, statistics, frozen)
+            found = super()._evaluate(each, batches, mean, params, statistics, frozen)
             return {name: x for name, x in found.items() if not name.endswith("_node_mean")}
-        scores = []
-        rows = []
-        for number, batch in enumerate(batches):
-            specs = self._placement.row_specs(batch), REPLICATED
-            placed = self._placement.replicate((batch, np.uint32(number)), specs)
-            found = self._node_scores(params, statistics, frozen, *placed)
-            scores.append(jax.block_until_ready(found))
-            rows.append(row_count(batch))
-        return {name: x[0] for name, x in self._weighted_means(scores, rows).items()}
+        tally = Tally()
+        for numbered in each.batches(batches):
+            tally.add(self._of_one_batch(numbered, mean, params, statistics, frozen), numbered[1])
+            tally.wait()
+        return {k: x[0] for k, x in each.plan.metrics(tally.totals(), 1).items() if k != WEIGHT}
+
+    def _of_one_batch(
+        self, numbered: Sequence[Any], mean: Callable[[], PyTree], *arguments: PyTree
+    ) -> PyTree:
+        specs = self._placement.row_specs(numbered[0]), REPLICATED
+        return self._node_scores(*arguments, *self._placement.replicate(numbered, specs))
 
     def _evaluate_own(
-        self, batches: Iterable[PyTree], mean: Callable[[], PyTree], *arguments: PyTree
+        self, tests: OwnTests, mean: Callable[[], PyTree], *arguments: PyTree
     ) -> dict[str, np.ndarray]:
-        return super()._evaluate_own(batches, lambda: self._placement.replicate(mean()), *arguments)
+        return super()._evaluate_own(tests, lambda: self._placement.replicate(mean()), *arguments)

@@ -19,7 +19,6 @@ from jaxdec.loop.reporting.callback_record import CallbackRecord
 from jaxdec.loop.reporting.metrics import (
     LOGGED,
     MARKS,
-    OF_NODES,
     OUTDATED,
     RESTORED,
     RunLog,
@@ -31,6 +30,7 @@ from jaxdec.models.sharding import shard_locally
 from jaxdec.run import device_memory
 from jaxdec.run.evaluator import Evaluator
 from jaxdec.workdir import array_names, best
+from jaxdec.workdir.estimates import OF_NODES
 
 
 class _History:

@@ -26,6 +26,7 @@ from jaxdec.run.tasks.objective import WEIGHT
 from jaxdec.run.tasks.pooling import SUMS, Pooling
 from jaxdec.storage import as_checkpoint_error, read_if_exists, write_whole
 from jaxdec.workdir import events
+from jaxdec.workdir.estimates import ESTIMATE, OF_NODES, is_estimate
 
 WEIGHTS = f"train/{WEIGHT}_nodes"  # A step's batch weights. They are not logged.
 OUTDATED = "outdated"  # It is 1 in the evaluations from before a change of the scoring.
@@ -33,7 +34,6 @@ LOGGED = "from_callbacks"  # It is 1 in the records of `Progress.log`.
 RESTORED = "restored"  # It is 1 in those records of a restored run that callbacks do not see.
 MARKS = (OUTDATED, LOGGED, RESTORED)
 BEST_SCORES = "best_scores"  # The entry of a summary with `Task.scores` of an earlier, kept model.
-OF_NODES = ("_nodes", "_node_mean", "_worst_tenth")  # Suffixes of the metrics of nodes' models.
 MUST_BE_FINITE = ("loss", "gradient_norm")  # Otherwise a step is skipped, or ends the run.
 SHOWN = {
     "train/loss": "loss",
@@ -459,7 +459,8 @@ def _scores(record: Mapping[str, Any]) -> list[tuple[str, str]]:
 
     They are shown on the progress bar.
     """
-    names = [name for name in record if name.startswith("eval/") and not name.endswith(OF_NODES)]
+    others = *OF_NODES, ESTIMATE
+    names = [name for name in record if name.startswith("eval/") and not name.endswith(others)]
     names = [name for name in names if not name.endswith("/loss")] or names
     return [(name, f"test {name.removeprefix('eval/')}") for name in names if name not in SHOWN]
 
@@ -533,6 +534,8 @@ def summary_table(summary: Mapping[str, Any]) -> Table:
     """Formats a run's summary as a table."""
     table = Table(show_header=False, title="summary", title_justify="left")
     for name, value in summary.items():
+        if name.endswith(ESTIMATE):
+            continue
         if isinstance(value, list):
             known = [x for x in value if x is not None] or [np.nan]
             value = f"{min(known):.4g} … {max(known):.4g} over {len(value)} nodes"
@@ -540,5 +543,7 @@ def summary_table(summary: Mapping[str, Any]) -> Table:
             value = ", ".join(f"{key}={x}" for key, x in value.items())
         elif isinstance(value, float):
             value = f"{value:,.4g}" if abs(value) < 1e5 else f"{value:,.0f}"
-        table.add_row(_EXPLAINED.get(name, name), str(value))
+        table.add_row(
+            _EXPLAINED.get(name, name), str(value) + " (estimate)" * is_estimate(name, summary)
+        )
     return table

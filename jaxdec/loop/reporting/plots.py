@@ -18,9 +18,10 @@ from matplotlib.textpath import TextToPath
 
 from jaxdec import storage
 from jaxdec.errors import warn_on_failure
-from jaxdec.loop.reporting.metrics import LOGGED, OF_NODES, logged_by_callbacks
+from jaxdec.loop.reporting.metrics import LOGGED, logged_by_callbacks
 from jaxdec.topology import Topology, changing
 from jaxdec.topology.labels import are_positions
+from jaxdec.workdir.estimates import ESTIMATE, OF_NODES
 
 with epy.lazy_imports():
     import networkx as nx
@@ -142,7 +143,7 @@ def task_metrics(history: Sequence[Mapping[str, Any]]) -> list[str]:
         for record in history
         if LOGGED not in record
         for name in record
-        if name.startswith(("train/", "eval/")) and not name.endswith(OF_NODES)
+        if name.startswith(("train/", "eval/")) and not name.endswith((*OF_NODES, ESTIMATE))
         if name != "train/learning_rate" or f"{name}_nodes" in record
     }
     return sorted(names.keys() - {"gradient_norm"}, key=lambda name: (name != "loss", name))

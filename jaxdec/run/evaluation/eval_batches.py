@@ -13,7 +13,7 @@ LEAST_COUPLED_ROWS = 32
 
 
 def coupled_rows(bytes_per_row: int) -> int:
-    """Returns the default batch size of metrics that couple examples. No layout changes it."""
+    """Returns the default batch size of estimates that mix rows. No layout changes it."""
     fitting = max(SMALL_BYTES // bytes_per_row, LEAST_COUPLED_ROWS)
     return min(1 << fitting.bit_length() - 1, MAX_EVAL_BATCH)
 

@@ -10,7 +10,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdec._arrays import weighted_mean
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import blocks
 from jaxdec.data.indexed import InOrder
@@ -18,17 +17,19 @@ from jaxdec.distributed.placement import REPLICATED, Placement
 from jaxdec.models.adapters.base import by_name, is_overwritten, pick_leaves, replace_leaves
 from jaxdec.nodes import stacking
 from jaxdec.nodes.stacking import consensus_distance
-from jaxdec.run.evaluation import own_tests, shared_tests
-from jaxdec.run.evaluation.eval_batches import row_count
+from jaxdec.run.evaluation import own_scores, shared_tests
+from jaxdec.run.evaluation.all_rows import AllRows, WrongPlanError
+from jaxdec.run.evaluation.own_tests import OwnTests
+from jaxdec.run.evaluation.plans import isolated
 from jaxdec.run.evaluation.recalibration import recompute, unread_state
-from jaxdec.run.tasks.objective import REPORTED, WEIGHT, Objective
-from jaxdec.run.tasks.pooling import SUMS, Pooling
+from jaxdec.run.evaluation.tally import Parts, Pass, Plan, Position, Tally, metrics_of
+from jaxdec.run.tasks.objective import Objective
+from jaxdec.workdir.estimates import ESTIMATE
 from jaxdec.xla.calls import determinism
 from jaxdec.xla.gpu import cudnn
 
 NodeMetrics = Literal["own", "mean", "none"]
-_Numbered = tuple[PyTree, np.uint32]  # A test batch and its index.
-_OfBatches = Sequence[dict[str, jax.Array]]  # The metrics of each test batch.
+_Numbered = tuple[PyTree, Position]  # A test batch and its place.
 
 
 class Evaluation:
@@ -42,8 +43,7 @@ class Evaluation:
     Args:
       objective: The model and its loss.
       placement: The devices of the nodes.
-      batches: The test batches, which must be iterable many times, or a dict with the batches
-        of each named test set.
+      test_sets: The batches of each pass over a test set, which must be iterable many times.
       recalibration: Returns the `rounds` of each training batch on which the mean model recomputes
         its batch statistics. With None, the nodes' statistics are only averaged.
       specs: The PartitionSpecs of the parameters within a node. They also apply to the mean model.
@@ -53,14 +53,13 @@ class Evaluation:
       weights_state: Whether the nodes' weights also apply to their state, unlike push-sum's.
       scored: Whether each node counts in the nodes' mean scores and the consensus distance. The
         others must have the weight 0. With None, all count.
-      pooling: Computes the test metrics that are functions of sums.
     """
 
     def __init__(
         self,
         objective: Objective,
         placement: Placement,
-        batches: Iterable[PyTree] | Mapping[str, Iterable[PyTree]],
+        test_sets: Mapping[Pass, Iterable[PyTree]],
         recalibration: Callable[[], Sequence[list[PyTree]]] | None = None,
         *,
         specs: PyTree = REPLICATED,
@@ -68,40 +67,24 @@ class Evaluation:
         node_metrics: NodeMetrics = "own",
         weights_state: bool = False,
         scored: np.ndarray | None = None,
-        pooling: Pooling | None = None,
     ):
-        self._weights_state, self._pooling = weights_state, pooling
+        self._weights_state = weights_state
         self._scored: Any = slice(None) if scored is None else scored
-        self._node_metrics, self._has_perplexity = node_metrics, objective.predicts_tokens
+        self._node_metrics = node_metrics
         self._placement, self._at_step = placement, objective.at_step
-        self.test_sets = batches if isinstance(batches, Mapping) else {"": batches}
+        self.test_sets = test_sets
         self.recalibration = recalibration
         self._unread_state = functools.partial(unread_state, objective)
         self._model, self._specs, self._frozen_specs = objective.pure, specs, frozen_specs
 
         @cudnn.with_rules
         def scores(
-            params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree, number: jax.Array
-        ) -> dict[str, jax.Array]:
-            # Every model and every evaluation uses the same random numbers.
-            key = jax.random.fold_in(jax.random.key(0), number)
+            params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree, position: Position
+        ) -> dict[str, Any]:
+            return position.plan(objective, (params, statistics, frozen), batch, position.numbers)
 
-            def call() -> Any:
-                return objective(params, statistics, frozen, batch, key, train=False)
-
-            if pooling is None:
-                return call()[1]
-            (_, metrics, _), sums = pooling.with_sums(call)
-            return metrics | {SUMS: pooling.per_weight(sums, metrics.get(WEIGHT, row_count(batch)))}
-
-        def isolated_scores(*arguments: PyTree) -> dict[str, jax.Array]:
-            """Computes one node's test metrics as if it were the only node.
-
-            A score must not depend on other nodes' batches or models, so collectives in the model
-            see a "node" axis of size 1.
-            """
-            alone = jax.vmap(lambda: scores(*arguments), axis_name="node", axis_size=1)
-            return jax.tree.map(lambda x: x[0], alone())
+        def isolated_scores(*arguments: PyTree) -> dict[str, Any]:
+            return isolated(lambda: scores(*arguments))
 
         def recalibrated(params: PyTree, statistics: PyTree, frozen: PyTree, batch: PyTree) -> Any:
             key = jax.random.key(0)
@@ -114,11 +97,14 @@ class Evaluation:
         self._node_scores = lift(score, in_axes=(0, 0, None, None, None))
         self._mean_scores = lift(score, in_axes=(None, None, None, 0, 0))
 
-        def own_and_mean_scores(own: PyTree, mean: PyTree, *arguments: PyTree) -> Any:
-            return score(*own, *arguments), score(*mean, *arguments)
+        def own_and_mean_scores(
+            own: PyTree, mean: PyTree, frozen: PyTree, batch: PyTree, positions: Sequence[Position]
+        ) -> Any:
+            first, second = positions
+            return score(*own, frozen, batch, first), score(*mean, frozen, batch, second)
 
         self._own_scores = functools.cache(
-            lambda: lift(own_and_mean_scores, in_axes=(0, None, None, 0, None))
+            lambda: lift(own_and_mean_scores, in_axes=(0, None, None, 0, 0))
         )
         options = placement.compiler_options if placement.mesh is None else None
         jit = functools.partial(determinism.jit, compiler_options=options)
@@ -176,17 +162,17 @@ class Evaluation:
         return self._mean_statistics(placement.replicate(found))
 
     def lower(
-        self, params: PyTree, statistics: PyTree, batch: PyTree
+        self, params: PyTree, statistics: PyTree, batch: PyTree, plan: Plan
     ) -> dict[str, jax.stages.Lowered]:
         """Lowers the jitted functions of an evaluation, and returns them by name.
 
         The arguments may be `ShapeDtypeStruct`s. `params` and `statistics` have a leading node
         axis.
         """
-        placement, number = self._placement, np.uint32(0)
+        placement, number = self._placement, Position.of(plan, 0, 0, 0)
         shared, rows = placement.abstract_shared, placement.row_specs(batch)
         mean = shared(self._model.params, self._specs), shared(self._model.statistics)
-        frozen = shared(self._model.frozen, self._frozen_specs)
+        frozen = self._at_step(shared(self._model.frozen, self._frozen_specs), shared(np.int32(0)))
         same_batch = shared((batch, number), (rows, REPLICATED))
         own_batch = placement.abstract((batch, number), (rows, REPLICATED))
         return {
@@ -203,10 +189,10 @@ class Evaluation:
 
         It leaves out nodes' own test sets, and those whose examples take time to read.
         """
-        placement, number = self._placement, np.uint32(0)
+        placement = self._placement
         mean = placement.abstract_shared((self._model.params, self._model.statistics))
         frozen = self._at_step(self._frozen, np.int32(0))
-        for batch in self._example_batches():
+        for batch, number in self._example_batches():
             if self._node_metrics == "own" and placement.vmapped is not False:
                 yield self._node_scores.lower(params, statistics, frozen, batch, number)
             yield self._scores.lower(*mean, frozen, batch, number)
@@ -222,13 +208,15 @@ class Evaluation:
         params = self._placement.abstract_shared(self._model.params)
         return self._recalibrate.lower(params, statistics, self._frozen, batch)
 
-    def _example_batches(self) -> Iterator[PyTree]:
-        """Yields the first batch of each test set in memory, and the last, which may be smaller."""
-        for batches in self.test_sets.values():
-            if isinstance(batches, list):
-                yield from batches[:1] + batches[-1:]
-            elif isinstance(batches, InOrder) and len(batches) and not batches.is_on_demand:
-                yield from batches.only([0, len(batches) - 1])
+    def _example_batches(self) -> Iterator[_Numbered]:
+        """Yields the first batch of each test set in memory, and the last if it may be smaller."""
+        for each, batches in self.test_sets.items():
+            if isinstance(batches, list) or (
+                isinstance(batches, InOrder) and not batches.is_on_demand
+            ):
+                yield from each.batches(batches, slice(1))
+                if not each.size and len(batches) > 1:
+                    yield from each.batches(batches, slice(len(batches) - 1, None))
 
     def __call__(
         self, params: PyTree, statistics: PyTree, step: int = 0, weights: jax.Array | None = None
@@ -243,12 +231,20 @@ class Evaluation:
             begin with "eval/SET/".
         """
         mean = functools.cache(lambda: self.mean_model(params, statistics, weights))
-        found: dict[str, np.ndarray] = {}
         frozen = self._at_step(self._frozen, self._placement.replicate(np.int32(step)))
-        for name, batches in self.test_sets.items():
-            is_own = isinstance(batches, own_tests.OwnTests)
-            evaluate = self._evaluate_own if is_own else self._evaluate
-            found |= with_logged_names(name, evaluate(batches, mean, params, statistics, frozen))
+        arguments = mean, params, statistics, frozen
+
+        def of_test_sets() -> dict[str, np.ndarray]:
+            found: dict[str, np.ndarray] = {}
+            for each, batches in self.test_sets.items():
+                if isinstance(batches, OwnTests):
+                    found |= with_logged_names(each.name, self._evaluate_own(batches, *arguments))
+                else:
+                    self._check(each, batches, lambda *x: self._of_one_batch(x, *arguments))
+                    found |= logged(each, self._evaluate(each, batches, *arguments))
+            return found
+
+        found = self._replanning(of_test_sets)
         # The distance is measured from the unweighted mean.
         known = mean()[0] if weights is None and mean.cache_info().currsize else None
         return found | {"consensus_distance": self._consensus_distance(params, statistics, known)}
@@ -265,52 +261,89 @@ class Evaluation:
     def _consensus_distance(self, params: PyTree, statistics: PyTree, known: PyTree) -> np.ndarray:
         return self._placement.fetch(self._distance(params, known))
 
+    def _replanning[T](self, evaluate: Callable[[], T]) -> T:
+        """Calls `evaluate`, and again with estimates for a test set that contradicts its plan."""
+        try:
+            return evaluate()
+        except WrongPlanError as error:
+            wrong = next((each for each in self.test_sets if each.plan is error.plan), None)
+            if wrong is None or wrong.instead is None:
+                raise
+            others = {each: x for each, x in self.test_sets.items() if each.name != wrong.name}
+            self.test_sets = others | {wrong.instead(error.reason): self.test_sets[wrong]}
+        return self._replanning(evaluate)
+
+    def _check(
+        self, each: Pass, batches: Iterable[PyTree], score: Callable[[PyTree, Position], PyTree]
+    ) -> None:
+        """Checks an exact plan on real rows, once. `score` returns the outputs for a batch."""
+
+        def parts_of(batch: PyTree, count: int) -> Parts:
+            tally, position = Tally(), Position.of(each.plan, 0, 0, count)
+            tally.add(score(batch, position), position)
+            return tally.totals()
+
+        if isinstance(each.plan, AllRows) and not each.plan.is_checked:
+            for batch, position in each.batches(batches, slice(1)):
+                each.plan.check(batch, int(position.numbers[2]), parts_of)
+
+    def _of_one_batch(
+        self,
+        numbered: Sequence[Any],
+        mean: Callable[[], PyTree],
+        params: PyTree,
+        statistics: PyTree,
+        frozen: PyTree,
+    ) -> PyTree:
+        """Returns the outputs of some model for a batch, from a program that is needed anyway."""
+        return self._score_mean(mean(), frozen, [(numbered[0], numbered[1])])[0]
+
     def _evaluate(
         self,
+        each: Pass,
         batches: Iterable[PyTree],
         mean: Callable[[], PyTree],
         params: PyTree,
         statistics: PyTree,
         frozen: PyTree,
     ) -> dict[str, np.ndarray]:
-        """Returns the metrics of the mean model and of each node on one test set."""
-        placement, weights = self._placement, []
-        of_mean, of_nodes = [], list[dict[str, jax.Array]]()
+        """Returns the metrics of the mean model and of each node from one pass."""
+        placement, of_mean, of_nodes = self._placement, Tally(), Tally()
 
-        def score_nodes(batch: PyTree, number: jax.Array) -> None:
-            # Two batches in flight would need twice the temporary memory.
-            jax.block_until_ready(of_nodes[-1:])
-            of_nodes.append(self._node_scores(params, statistics, frozen, batch, number))
+        def score_nodes(position: Position, *placed: Any) -> None:
+            of_nodes.wait()  # Two batches in flight would need twice the temporary memory.
+            of_nodes.add(self._node_scores(params, statistics, frozen, *placed), position)
 
         scores_nodes = self._node_metrics == "own"
         is_divided = len(placement.own) < placement.n
         if is_divided and isinstance(batches, InOrder) and batches.is_on_demand:
-            for stacked, holders in shared_tests.groups(batches, placement):
-                one_batch = jax.eval_shape(lambda b: jax.tree.map(lambda x: x[0], b), stacked[0])
-                weights += [row_count(one_batch)] * len(holders)
-                for node in holders if scores_nodes else ():
-                    jax.block_until_ready(of_nodes[-1:])  # Collectives must keep their order.
-                    score_nodes(*shared_tests.broadcast(stacked, node, placement))
-                jax.block_until_ready(of_nodes[-1:])
-                of_mean += self._score_stacked(mean(), frozen, stacked, holders)
+            for stacked, holders in shared_tests.groups(each, batches, placement):
+                for node, position in holders.items() if scores_nodes else ():
+                    of_nodes.wait()  # Collectives must keep their order.
+                    score_nodes(position, *shared_tests.broadcast(stacked, node, placement))
+                of_nodes.wait()
+                scores = self._score_stacked(mean(), frozen, stacked, holders)
+                for outputs, position in zip(scores, holders.values(), strict=True):
+                    of_mean.add(outputs, position)
+                of_mean.wait()
         else:
-            for group in _groups(batches, self._group_size):
-                weights += [row_count(batch) for batch, _ in group]
+            for group in _groups(each.batches(batches), self._group_size):
                 specs = placement.row_specs(group[0][0]), REPLICATED
                 for numbered in group if scores_nodes else ():
-                    score_nodes(*placement.replicate(numbered, specs))
-                jax.block_until_ready((of_mean[-1:], of_nodes[-1:]))
-                of_mean += self._score_mean(mean(), frozen, group, specs)
-        return self._averages(of_mean, of_nodes, weights)
+                    score_nodes(numbered[1], *placement.replicate(numbered, specs))
+                of_mean.wait()
+                of_nodes.wait()
+                scores = self._score_mean(mean(), frozen, group)
+                for outputs, (_, position) in zip(scores, group, strict=True):
+                    of_mean.add(outputs, position)
+        return self._metrics(each.plan, of_mean, of_nodes)
 
-    def _averages(
-        self, of_mean: _OfBatches, of_nodes: _OfBatches, rows: Sequence[int]
-    ) -> dict[str, np.ndarray]:
-        """Returns the metrics of the mean model and of each node, given those of each batch."""
-        found = self._weighted_means(of_mean, rows)
+    def _metrics(self, plan: Plan, of_mean: Tally, of_nodes: Tally) -> dict[str, np.ndarray]:
+        """Returns the metrics of the mean model and of each node, given their tallies."""
         if self._node_metrics != "own":
-            return self._without_own_metrics(found, self._placement.n)
-        return found | with_node_means(self._weighted_means(of_nodes, rows), self._scored)
+            return self._without_own_metrics(metrics_of(plan, of_mean)[0], self._placement.n)
+        found, of_each = metrics_of(plan, of_mean, of_nodes, self._placement.n)
+        return found | with_node_means(of_each, self._scored)
 
     def _without_own_metrics(self, of_mean: dict[str, np.ndarray], n: int) -> dict[str, np.ndarray]:
         """Returns all metrics of a test set on which only the mean of `n` nodes was evaluated."""
@@ -321,50 +354,39 @@ class Evaluation:
 
     def _evaluate_own(
         self,
-        batches: Iterable[PyTree],
+        tests: OwnTests,
         mean: Callable[[], PyTree],
         params: PyTree,
         statistics: PyTree,
         frozen: PyTree,
     ) -> dict[str, np.ndarray]:
         """Returns the mean model's metrics on the pooled test sets, and each node's on its own."""
-        placement, models = self._placement, mean()
-        sums: own_tests.Sums = {}
-        for number, (batch, counts) in enumerate(batches):
-            placed = batch, placement.replicate(np.uint32(number))
-            pair = self._own_scores()((params, statistics), models, frozen, *placed)
-            own_tests.add(sums, jax.tree.map(placement.fetch, pair), counts)
-        sums = self._sum_over_all_nodes(sums)
-        found = own_tests.summary(sums, self._scored, self._pooling, self._with_perplexity)
-        if found and isinstance(batches, own_tests.OwnTests) and batches.joined is not None:
-            of_mean, rows = [], []
-            for group in _groups(batches.joined, self._group_size):
-                rows += [row_count(batch) for batch, _ in group]
-                specs = self._placement.row_specs(group[0][0]), REPLICATED
-                of_mean += jax.block_until_ready(self._score_mean(models, frozen, group, specs))
-            joined = self._weighted_means(of_mean, rows)
-            found |= {name: joined[name] for name in batches.coupled}
-        return found
+        models = (params, statistics), mean(), frozen
+
+        def score(batch: PyTree, positions: Sequence[Position]) -> PyTree:
+            outputs = self._own_scores()(*models, batch, self._placement.put(positions))
+            return jax.tree.map(self._placement.fetch, outputs)
+
+        return own_scores.evaluate(tests, score, self._of_all_nodes, self._scored)
 
     @property
     def _group_size(self) -> int:
         """The number of batches on which the mean model is evaluated at once."""
         return 1 if self._placement.mesh is None else self._placement.n
 
-    def _sum_over_all_nodes(self, sums: own_tests.Sums) -> own_tests.Sums:
-        """Returns the sums of all nodes of the run, given those of the placement's nodes."""
-        return sums
+    def _of_all_nodes[T](self, own: list[T]) -> tuple[list[T], int]:
+        """Extends a list over the placement's nodes to all nodes, and returns its offset too."""
+        return own, 0
 
-    def _score_mean(
-        self, mean: PyTree, frozen: PyTree, group: list[_Numbered], specs: PyTree
-    ) -> list[dict[str, Any]]:
-        """Returns the mean model's metrics on each batch in `group`.
+    def _score_mean(self, mean: PyTree, frozen: PyTree, group: list[_Numbered]) -> list[PyTree]:
+        """Returns the mean model's outputs for each batch in `group`.
 
         On a mesh, the batches are evaluated in parallel, each on the devices of a different node.
         """
         placement = self._placement
         if placement.mesh is None:
             return [self._scores(*mean, frozen, *each) for each in group]
+        specs = placement.row_specs(group[0][0]), REPLICATED
         padded = group + group[-1:] * (placement.n - len(group))
         if isinstance(jax.tree.leaves(group)[0], jax.Array):
             rows, *_ = jax.tree.leaves(placement.shardings(specs))
@@ -376,40 +398,9 @@ class Evaluation:
     def _score_stacked(
         self, mean: PyTree, frozen: PyTree, stacked: PyTree, holders: Iterable[int]
     ) -> list[dict[str, Any]]:
-        """Returns the mean model's metrics on the batches that the nodes `holders` have."""
+        """Returns the mean model's outputs for the batches that the nodes `holders` have."""
         scores = jax.tree.map(self._placement.fetch, self._mean_scores(*mean, frozen, *stacked))
-        return [{name: x[i, ...] for name, x in scores.items()} for i in holders]
-
-    def _weighted_means(self, scores: _OfBatches, rows: Sequence[int]) -> dict[str, np.ndarray]:
-        """Averages each metric over the test batches, or computes it from their pooled sums.
-
-        Batch i has the metrics `scores[i]` and contains `rows[i]` examples. Its weight in the
-        average is `rows[i]`, or its metric named "weight" if the loss reports one.
-        """
-        every = [
-            {name: self._placement.fetch(x).astype(np.float64) for name, x in each.items()}
-            for each in scores
-        ]
-        weights = [
-            each.pop(WEIGHT, np.full_like(each[REPORTED], n))
-            for each, n in zip(every, rows, strict=True)
-        ]
-        sums = [each.pop(SUMS) for each in every if SUMS in each]
-        found = {
-            name: weighted_mean([each[name] for each in every], weights, axis=0)
-            for name in (every[0] if every else {})
-        }
-        if self._pooling is None or not sums:
-            return self._with_perplexity(found)
-        means = weighted_mean(sums, np.asarray(weights)[..., None], axis=0)
-        return found | self._pooling.metrics(means, np.sum(weights, 0), found)
-
-    def _with_perplexity(self, metrics: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
-        """Adds the exponential of the mean loss, for a built-in language model."""
-        if not (self._has_perplexity and metrics):
-            return metrics
-        with np.errstate(over="ignore"):
-            return metrics | {"perplexity": np.exp(metrics[REPORTED])}
+        return [jax.tree.map(lambda x, i=i: x[i, ...], scores) for i in holders]
 
 
 def with_node_means(
@@ -429,6 +420,13 @@ def logged_prefix(test_set: str) -> str:
 def with_logged_names(test_set: str, metrics: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
     """Returns the metrics of a test set under the names with which they are logged."""
     return {logged_prefix(test_set) + name: value for name, value in metrics.items()}
+
+
+def logged(each: Pass, metrics: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
+    """Returns the metrics of a pass under their logged names, with a mark for each estimate."""
+    own = (name for name in metrics if not name.endswith(("_nodes", "_node_mean")))
+    marks = {name + ESTIMATE: np.ones(()) for name in own if each.is_estimate}
+    return with_logged_names(each.name, {**metrics, **marks})
 
 
 def mean_of_nodes(
@@ -483,9 +481,8 @@ def _stacker(*shardings: Any) -> Callable[[list[_Numbered]], PyTree]:
     return determinism.jit(stack, out_shardings=shardings)
 
 
-def _groups(batches: Iterable[PyTree], size: int) -> Iterator[list[_Numbered]]:
+def _groups(numbered: Iterable[_Numbered], size: int) -> Iterator[list[_Numbered]]:
     """Yields groups of up to `size` consecutive batches that have the same shapes."""
-    numbered = ((batch, np.uint32(i)) for i, batch in enumerate(batches))
-    for _, alike in itertools.groupby(numbered, lambda each: jax.tree.map(np.shape, each)):
+    for _, alike in itertools.groupby(numbered, lambda each: jax.tree.map(np.shape, each[0])):
         while group := list(itertools.islice(alike, size)):
             yield group

@@ -1,10 +1,8 @@
-"""Batches each node's own test set, and summarizes the nodes' metrics on these sets."""
+"""Batches each node's own test set."""
 
 import copy
 import dataclasses
-import math
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import jax
 import numpy as np
@@ -17,47 +15,54 @@ from jaxdec.data.indexed import ArraySource, Selections
 from jaxdec.data.normalize import format_shapes
 from jaxdec.distributed.placement import Placement
 from jaxdec.errors import ConfigError
-from jaxdec.run.tasks.objective import REPORTED, WEIGHT
-from jaxdec.run.tasks.pooling import SUMS, Pooling
-
-# Each metric's weighted sum over batches, and under `WEIGHT` the sum of the weights. The shape is
-# [2, nodes], for each node's own model and for the mean model. `SUMS` has a further axis.
-Sums = dict[str, np.ndarray]
+from jaxdec.run.evaluation import drawing
+from jaxdec.run.evaluation.by_batches import ByBatches
+from jaxdec.run.evaluation.plans import Planner
+from jaxdec.run.evaluation.tally import padded
 
 
 class OwnTests:
     """Iterates over batches [nodes, examples, ...] of test sets that differ in size.
 
-    A loss returns a mean, so a batch cannot be padded with examples. Batch sizes are powers of two
-    instead, which keeps the number of compilations small, and a node with too few examples left
-    sits a batch out. Each item is a batch on the devices, and each node's number of examples in it.
+    Each item is a batch on the devices, and each node's number of examples in it. With a `planner`,
+    all batches are padded to one size. Otherwise their sizes are powers of two, which keeps the
+    number of compilations small, and a node with too few examples left sits a batch out.
 
     Args:
+      name: The name of the test set.
       own: The test set of each of the placement's own nodes, or None if it has none.
       placement: The devices of the nodes.
       rows: The largest batch size.
       like: The shapes of a training batch, for a process whose nodes have no test data.
       budget: The processes and the memory for reading ahead.
-      coupled: The metrics that couple examples. With any, only a node's last batch is smaller.
-      joined: Batches that mix the examples of all nodes, for the mean model's `coupled` metrics.
+      planner: Makes the plans, unless the loss is built in.
+      plan: The plan of a built-in loss.
+      eval_batch: The batch size that the user has set, if any.
+
+    Attributes:
+      sizes: The number of examples of each of the placement's nodes.
+      example: A batch of one example, or None if this process has none.
+      filler: The same, or else zeros.
     """
 
     def __init__(
         self,
+        name: str,
         own: Sequence[Examples | None],
         placement: Placement,
         rows: int,
         like: PyTree,
         budget: prefetch.Budget,
-        *,
-        coupled: Collection[str] = (),
-        joined: Iterable[PyTree] | None = None,
+        planner: Planner | None,
+        plan: ByBatches,
+        eval_batch: int | None,
     ):
-        self._budget, self.coupled, self.joined = budget, coupled, joined
-        self._own, self._nodes, self._rows = own, placement.own, rows
+        self.name, self._budget, self.planner, self.plan = name, budget, planner, plan
+        self._pads, self._halves, self.eval_batch = planner is not None, True, eval_batch
+        self._own, self._nodes, self.rows = own, placement.own, rows
         self._placement = dataclasses.replace(placement, batch_axes=())
         self._batches: Callable[[], Iterable[tuple[PyTree, np.ndarray]]] | None = None
-        self._sizes = placement.gather_own(np.array([len(each or ()) for each in own]))
+        self.sizes = placement.gather_own(np.array([len(each or ()) for each in own]))
         firsts = [each.take(np.zeros(1, int)) for each in own if each]
         if len(shapes := sorted(set(map(format_shapes, firsts)))) > 1:
             raise ConfigError(
@@ -65,7 +70,22 @@ class OwnTests:
                 "give all the same columns, and pad them to one shape"
             )
         zeros = jax.tree.map(lambda x: np.zeros((1, *x.shape[1:]), x.dtype), like)
-        self._filler = firsts[0] if firsts else zeros
+        self.example = firsts[0] if firsts else None
+        self.filler = firsts[0] if firsts else zeros
+
+    @property
+    def size(self) -> int:
+        """The size of the largest batch."""
+        return min(int(self.sizes.max()), self.rows)
+
+    def unpadded(self, rows: int | None, *, draws: bool) -> "OwnTests":
+        """Returns batches for estimates. With `rows`, only a node's last one is smaller."""
+        twin = copy.copy(self)
+        twin._batches, twin._pads, twin._halves = None, False, rows is None
+        twin.rows = rows or self.rows
+        if draws:
+            twin._own = [each and drawing.in_batches(each, twin.rows) for each in self._own]
+        return twin
 
     @property
     def is_in_memory(self) -> bool:
@@ -76,8 +96,8 @@ class OwnTests:
     @property
     def bytes(self) -> int:
         """The size of all batches."""
-        rows = sum(int(counts.max()) for _, counts in self._schedule())
-        return len(self._nodes) * rows * tree_bytes(self._filler)
+        rows = sum(self._size_of(counts) for _, counts in self._schedule())
+        return len(self._nodes) * rows * tree_bytes(self.filler)
 
     def keep_on_devices(self) -> None:
         """Makes the batches now, and again only if the examples may have changed."""
@@ -100,60 +120,21 @@ class OwnTests:
         ]
         read = iter(Selections(chosen, self._budget))
         for _, counts in schedule:
-            size = counts.max()
-            filler = jax.tree.map(lambda x, size=size: np.repeat(x, size, 0), self._filler)
-            batches = [next(read) if counts[node] else filler for node in self._nodes]
+            size = self._size_of(counts)
+            filler = jax.tree.map(lambda x, size=size: np.repeat(x, size, 0), self.filler)
+            batches = [padded(next(read), size) if counts[node] else filler for node in self._nodes]
             yield jax.tree.map(lambda *x: np.stack(x), *batches), counts
+
+    def _size_of(self, counts: np.ndarray) -> int:
+        return self.size if self._pads else int(counts.max())
 
     def _schedule(self) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         """Yields for each batch the index of each node's first example, and their numbers."""
-        left = self._sizes
+        left = self.sizes
         while most := int(left.max()):
-            size = min(most, self._rows)
-            if (left % size).any() and not self.coupled:
+            size = min(most, self.rows)
+            if (left % size).any() and self._halves and not self._pads:
                 size = 1 << size.bit_length() - 1
-            counts = np.where(left >= size, size, 0)
-            yield self._sizes - left, counts
+            counts = np.minimum(left, size) if self._pads else np.where(left >= size, size, 0)
+            yield self.sizes - left, counts
             left = left - counts
-
-
-def add(sums: Sums, pair: Sequence[dict[str, np.ndarray]], counts: np.ndarray) -> None:
-    """Adds the two models' metrics on a batch, in which the nodes have `counts` examples."""
-    scores = {name: np.array([each[name] for each in pair], float) for name in pair[0]}
-    weight = np.where(counts > 0, scores.get(WEIGHT, np.array([counts] * 2)), 0)
-    for name, values in (scores | {WEIGHT: np.ones(())}).items():
-        own = weight[..., None] if name == SUMS else weight
-        sums[name] = sums.get(name, 0) + np.where(own > 0, values, 0) * own
-
-
-def summary(
-    sums: Sums, scored: Any, pooling: Pooling | None, complete: Callable[[Sums], Sums]
-) -> dict[str, np.ndarray]:
-    """Returns the mean model's pooled metrics, and the nodes' with their mean and worst tenth.
-
-    The worst nodes have the highest value of a loss, or the lowest of an accuracy. For any other
-    metric, they are the nodes with the highest loss. Only the `scored` nodes with test data count.
-    `complete` adds the metrics that are derived from the others.
-    """
-    if not sums or not sums[WEIGHT][0, scored].any():
-        return {}
-    of_nodes = complete(_metrics({name: x[0] for name, x in sums.items()}, pooling))
-    found = complete(_metrics({name: x[1, scored].sum(0) for name, x in sums.items()}, pooling))
-    is_tested = np.zeros(sums[WEIGHT].shape[1], bool)
-    is_tested[scored] = sums[WEIGHT][0, scored] > 0
-    for name, values in of_nodes.items():
-        ranking = of_nodes[name if name.endswith(("loss", "accuracy")) else REPORTED]
-        order = np.argsort(ranking[is_tested] * (-1 if name.endswith("accuracy") else 1))
-        found[f"{name}_nodes"] = values
-        found[f"{name}_node_mean"] = values[is_tested].mean()
-        worst = order[-math.ceil(len(order) / 10) :]
-        found[f"{name}_worst_tenth"] = values[is_tested][worst].mean()
-    return dict(sorted(found.items()))
-
-
-def _metrics(sums: Sums, pooling: Pooling | None) -> dict[str, np.ndarray]:
-    weight = np.where(sums[WEIGHT] > 0, sums[WEIGHT], np.nan)
-    means = {name: x / weight for name, x in sums.items() if name not in (WEIGHT, SUMS)}
-    if pooling is None:
-        return means
-    return means | pooling.metrics(sums[SUMS] / weight[..., None], weight, means)

@@ -17,31 +17,36 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jaxdec._typing import PyTree
 from jaxdec.data.indexed import InOrder
 from jaxdec.distributed.placement import REPLICATED, Placement
+from jaxdec.run.evaluation.tally import Pass, Position, padded
 from jaxdec.xla.calls import determinism
 
 _BYTES_PER_COLUMN = 128  # For its shape and dtype in JSON.
 
 
-def groups(batches: InOrder, placement: Placement) -> Iterator[tuple[PyTree, list[int]]]:
+def groups(
+    each: Pass, batches: InOrder, placement: Placement
+) -> Iterator[tuple[PyTree, dict[int, Position]]]:
     """Puts batch i on the devices of node i mod n. All processes must iterate together.
 
     Yields:
-      Batches of equal shapes and their numbers, both stacked over the nodes, and the nodes that
-      hold one of these batches. The other nodes have zeros.
+      Batches of equal shapes and their positions, both stacked over the nodes, and the position
+      of each node that holds one. The other nodes have zeros.
     """
     n, own = placement.n, placement.own
     columns, structure = jax.tree.flatten(batches.examples.take(np.zeros(1, int)))
     width = _BYTES_PER_COLUMN * len(columns)
     read = batches.only(i for i in range(len(batches)) if i % n in own)
+    positions = each.positions(batches)
     for first in range(0, len(batches), n):
         present = range(min(n, len(batches) - first))
-        held = {node: next(read) for node in own if node in present}
+        held = {node: padded(next(read), each.size) for node in own if node in present}
         # Only its reader knows the shapes of a batch.
         described = np.stack([_described(held.get(node), width) for node in own])
-        kinds = [bytes(each) for each in placement.gather_own(described)]
-        numbers = placement.put(np.arange(first, first + n, dtype=np.uint32))
+        kinds = [bytes(row) for row in placement.gather_own(described)]
+        here = [positions[min(i, len(positions) - 1)] for i in range(first, first + n)]
+        numbers = placement.put(jax.tree.map(lambda *x: np.stack(x), *here))
         for kind in dict.fromkeys(kinds[node] for node in present):
-            holders = [node for node in present if kinds[node] == kind]
+            holders = {node: here[node] for node in present if kinds[node] == kind}
             leaves = [np.zeros(shape, jnp.dtype(dtype)) for shape, dtype in json.loads(kind)]
             zeros = jax.tree.unflatten(structure, leaves)
             rows = [held[node] if node in holders else zeros for node in own]

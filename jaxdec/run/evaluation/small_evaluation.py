@@ -1,9 +1,7 @@
 """Evaluates small simulated models with one program, because its calls and compilation dominate."""
 
-import collections
 import contextlib
 import functools
-import itertools
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -14,9 +12,9 @@ from jax.flatten_util import ravel_pytree
 
 from jaxdec._typing import PyTree
 from jaxdec.run.evaluation import evaluate
-from jaxdec.run.evaluation.eval_batches import row_count
 from jaxdec.run.evaluation.own_tests import OwnTests
-from jaxdec.run.tasks.objective import Objective
+from jaxdec.run.evaluation.tally import Position, Tally
+from jaxdec.run.tasks.objective import WEIGHT, Objective
 from jaxdec.xla.simulation import per_node
 from jaxdec.xla.simulation.small_programs import SmallProgram
 from jaxdec.xla.tracing.jaxprs import bytes_written, has_convolution
@@ -41,7 +39,9 @@ class SmallEvaluation(evaluate.Evaluation):
             mean = evaluate.mean_of_nodes(params, statistics, weights, self._weights_state)
             models = jax.tree.map(_appended, (params, statistics), mean)
             shared = objective.at_step(frozen, step), batch, number
-            mapping = self._mapping(batch) or _vmap  # The first batch may have been smaller.
+            mapping = (
+                self._mapping(batch, number) or _vmap
+            )  # The first batch may have been smaller.
             scores = mapping(lambda model: self._model_scores(model[0], model[1], *shared), models)
             flat = jax.vmap(lambda own: ravel_pytree(own)[0])(params)  # One array compiles faster.
             return scores, evaluate.consensus_distance(flat[self._scored])
@@ -60,15 +60,16 @@ class SmallEvaluation(evaluate.Evaluation):
             return
         with contextlib.suppress(Exception):  # The evaluation raises it, once the steps are saved.
             if self._merges():
-                others = np.uint32(0), np.int32(0), weights
-                self._program.prepare(params, statistics, self._frozen, self._first_batch(), others)
+                batch, position = self._first_batch()
+                others = position, np.int32(0), weights
+                self._program.prepare(params, statistics, self._frozen, batch, others)
 
     def programs(
         self, params: PyTree, statistics: PyTree, weights: jax.Array | None
     ) -> Iterator[jax.stages.Lowered]:
-        batches, others = list(self._example_batches()), (np.uint32(0), np.int32(0), weights)
-        if batches and self._merges():
-            for batch in batches:
+        if (batches := list(self._example_batches())) and self._merges():
+            for batch, position in batches:
+                others = position, np.int32(0), weights
                 yield self._program.lower(params, statistics, self._frozen, batch, others)
         else:
             yield from super().programs(params, statistics, weights)
@@ -76,30 +77,49 @@ class SmallEvaluation(evaluate.Evaluation):
     def start(
         self, params: PyTree, statistics: PyTree, step: int, weights: jax.Array | None
     ) -> Callable[[], Scores]:
+        return self._replanning(lambda: self._start(params, statistics, step, weights))
+
+    def _start(
+        self, params: PyTree, statistics: PyTree, step: int, weights: jax.Array | None
+    ) -> Callable[[], Scores]:
         if not self._merges():
             return functools.partial(super().__call__, params, statistics, step, weights)
-        models = params, statistics, self._frozen
-        rows = collections.defaultdict(list)  # The size of each batch, by test set.
-        calls = collections.defaultdict(list)
-        latest: Callable[[], Any] = tuple
-        for name, batches in self.test_sets.items():
-            for number, batch in enumerate(batches):
-                jax.block_until_ready(latest())  # Two batches would need twice the memory.
-                others = np.uint32(number), np.int32(step), weights
-                latest = self._program.start_on_next_core(*models, batch, others)
-                rows[name].append(row_count(batch))
-                calls[name].append(latest)
 
+        def start(batch: PyTree, position: Position) -> Callable[[], Any]:
+            others = position, np.int32(step), weights
+            return self._program.start_on_next_core(params, statistics, self._frozen, batch, others)
+
+        tallies = {each: Tally() for each in self.test_sets}
+        running: list[tuple[Tally, Position, Callable[[], Any]]] = []
+
+        def wait() -> Any:
+            """Adds the outputs of the latest batch, and returns the consensus distance."""
+            tally, position, results = running.pop()
+            outputs, distance = results()
+            tally.add(outputs, position)
+            tally.wait()
+            return distance
+
+        for each, batches in self.test_sets.items():
+            self._check(each, batches, lambda *numbered: start(*numbered)()[0])
+            for batch, position in each.batches(batches):
+                if running:
+                    wait()  # Two batches would need twice the memory.
+                running.append((tallies[each], position, start(batch, position)))
+
+        @functools.cache
         def finish() -> Scores:
-            found: Scores = {}
-            for name, started in calls.items():
-                scores = [jax.device_get(results()[0]) for results in started]
-                of_mean = [{metric: x[-1, ...] for metric, x in each.items()} for each in scores]
-                of_nodes = [{metric: x[:-1] for metric, x in each.items()} for each in scores]
-                found |= evaluate.with_logged_names(
-                    name, self._averages(of_mean, of_nodes, rows[name])
+            found, distance = {}, np.asarray(wait())
+            for each, tally in tallies.items():
+                stacked = each.plan.metrics(tally.totals(), self._placement.n + 1)
+                stacked.pop(WEIGHT, None)
+                of_nodes = evaluate.with_node_means(
+                    {k: x[:-1] for k, x in stacked.items()}, self._scored
                 )
-            return found | {"consensus_distance": np.asarray(latest()[1])}
+                found |= evaluate.logged(
+                    each, {k: x[-1, ...] for k, x in stacked.items()} | of_nodes
+                )
+            return found | {"consensus_distance": distance}
 
         return finish
 
@@ -108,11 +128,11 @@ class SmallEvaluation(evaluate.Evaluation):
         if self.recalibration or any(isinstance(x, OwnTests) for x in self.test_sets.values()):
             return False
         if self._can_merge is None:
-            batch = self._first_batch()
-            self._can_merge = batch is not None and self._mapping(batch) is not None
+            first = self._first_batch()
+            self._can_merge = first is not None and self._mapping(*first) is not None
         return self._can_merge
 
-    def _mapping(self, batch: PyTree) -> Callable[..., PyTree] | None:
+    def _mapping(self, batch: PyTree, position: Position) -> Callable[..., PyTree] | None:
         """Returns `vmap` to score all models at once, or `lax.map` if they would miss the cache.
 
         It returns None for large convolutions on a CPU, which are slow both ways.
@@ -122,7 +142,7 @@ class SmallEvaluation(evaluate.Evaluation):
             return _vmap
         if placement.platform != "cpu":
             return _vmap if placement.vmapped is None else jax.lax.map
-        others = self._at_step(model.frozen, np.int32(0)), batch, np.uint32(0)
+        others = self._at_step(model.frozen, np.int32(0)), batch, position
         equations = jax.make_jaxpr(self._model_scores)(model.params, model.statistics, *others).eqns
         convolves = has_convolution(equations)
         if placement.vmapped is None and bytes_written(equations) < per_node.LEAST[convolves]:
@@ -130,7 +150,8 @@ class SmallEvaluation(evaluate.Evaluation):
         return None if convolves else jax.lax.map
 
     def _first_batch(self) -> PyTree:
-        return next(itertools.chain(*self.test_sets.values()), None)
+        firsts = (each.batches(batches, slice(1)) for each, batches in self.test_sets.items())
+        return next((numbered for first in firsts for numbered in first), None)
 
 
 def _vmap(f: Callable[[PyTree], PyTree], stacked: PyTree) -> PyTree:

@@ -71,7 +71,8 @@ class Objective:
       scales_loss: Whether training uses a dynamic loss scale. See `loss_scale`.
       repeats_overflows: Whether a microbatch whose scaled gradient overflows is repeated.
       in_lockstep: Whether all nodes compute the same number of gradients, unlike in a line search.
-      predicts_tokens: Whether model and loss are a built-in language model's, with a perplexity.
+      has_only_means: Whether model and loss are built in, so that all metrics are weighted means.
+      predicts_tokens: Whether they are also those of a language model, which has a perplexity.
       pooling: Computes the training metrics that are functions of sums, if there are any.
       traces: If given, it keeps the jitted form of each `loss`, so that JAX traces it only once.
     """
@@ -94,6 +95,7 @@ class Objective:
     scales_loss: bool = False
     repeats_overflows: bool = False
     in_lockstep: bool = True
+    has_only_means: bool = False
     predicts_tokens: bool = False
     pooling: Pooling | None = None
     traces: dict[Any, Callable[..., Any]] | None = None

@@ -16,24 +16,21 @@ import numpy as np
 from jax.extend import core
 
 from jaxdec.errors import warn
-from jaxdec.xla.calls import determinism
+from jaxdec.run.tasks import wide
 from jaxdec.xla.tracing.inlining import inline
 from jaxdec.xla.tracing.jaxpr_edit import as_function
 
 SUMS = "__sums__"  # The entry of a batch's metrics that holds its sums, as a vector.
-# The sums of all batches could overflow a narrow dtype, so these primitives get a wide one.
-_WIDENED = ("add", "sub", "mul", "neg", "max", "min", "integer_pow", "square", "reduce_sum")
 
 
 class Pooling:
     """The part of a traced loss that computes some of its metrics from sums.
 
     Args:
-      jaxpr: The loss, without jitted calls.
-      metrics: Its output for each of those metrics.
+      metrics: The loss's output for each of those metrics, in a trace without jitted calls.
       equations: The equations between the sums and the metrics.
-      sums: The operands at which they begin, and whether each adds up over batches. The others are
-        means already.
+      sums: The operands at which they begin, each with the power of the batch size with which it
+        grows. That is 1 for a sum, and 0 for a mean.
 
     Attributes:
       names: The names of the metrics.
@@ -41,22 +38,14 @@ class Pooling:
     """
 
     def __init__(
-        self,
-        jaxpr: core.Jaxpr,
-        metrics: Mapping[str, Any],
-        equations: Sequence[Any],
-        sums: Sequence[tuple[Any, bool]],
+        self, metrics: Mapping[str, Any], equations: Sequence[Any], sums: Sequence[tuple[Any, int]]
     ):
         self._metrics, self._equations = metrics, equations
         self._sums, sizes = [x for x, _ in sums], [x.aval.size for x, _ in sums]
-        self._adds_up = np.repeat([adds_up for _, adds_up in sums], sizes)
+        powers = np.repeat([power for _, power in sums], sizes)
+        self._adds_up, self._powers = powers != 0, np.where(powers != 0, powers, 1)
         self._ends = list(itertools.accumulate(sizes))
-        self._functions = [
-            as_function(jaxpr, [x.replace(invars=own)], own, x.outvars)
-            for x in equations
-            for own in [[core.Var(v.aval) for v in x.invars]]
-        ]
-        self._compiled = determinism.jit(jax.vmap(self._of_sums))
+        self._of_sums = wide.function(equations, self._sums, list(metrics.values()))
         self.names, self.size = tuple(metrics), sum(sizes)
 
     @functools.cached_property
@@ -84,6 +73,8 @@ class Pooling:
 
     def per_weight(self, sums: jax.Array, weight: Any) -> jax.Array:
         """Returns a batch's sums in the form that is averaged over batches by their `weight`."""
+        if (self._powers != 1).any():
+            sums = jnp.where(self._powers == 1, sums, sums ** (1 / self._powers).astype(sums.dtype))
         return jnp.where(self._adds_up, sums / jnp.asarray(weight, sums.dtype), sums)
 
     def metrics(
@@ -97,20 +88,21 @@ class Pooling:
           averaged: The weighted means of the batches' metrics. They remain where sums are missing.
         """
         sums = np.where(self._adds_up, means * np.asarray(weight)[..., None], means)
-        with np.errstate(over="ignore"):
-            flat = sums.reshape(-1, self.size).astype(jnp.result_type(float))
-        found, is_missing = jax.device_get(self._compiled(flat)), np.isnan(sums).any(-1)
+        with np.errstate(all="ignore"):
+            flat = sums.reshape(-1, self.size) ** self._powers
+        parts = zip(self._sums, np.split(flat, self._ends[:-1], axis=1), strict=True)
+        found = self._of_sums([x.reshape(len(x), *v.aval.shape) for v, x in parts], len(flat))
+        is_missing = np.isnan(sums).any(-1)
         return {
             name: np.where(is_missing, averaged[name], x.reshape(is_missing.shape).astype(float))
-            for name, x in found.items()
+            for name, x in zip(self.names, found, strict=True)
         }
 
     def growing(self) -> set[str]:
         """Returns the metrics that grow with the number of examples, such as a count."""
         rng = np.random.default_rng(0)
         means, nothing = rng.uniform(0.4, 0.6, self.size), dict.fromkeys(self.names, np.nan)
-        with jax.ensure_compile_time_eval():
-            found = self.metrics(means, np.array([1e4, 1e6]), nothing)
+        found = self.metrics(means, np.array([1e4, 1e6]), nothing)
         return {
             k for k, x in found.items() if not np.isclose(x[0], x[1], rtol=0.01, equal_nan=True)
         }
@@ -131,27 +123,3 @@ class Pooling:
             theirs.update(zip(map(id, ours.invars), made.invars, strict=True))
         is_alike = all(theirs[id(x)].aval.shape == x.aval.shape for x in self._sums)
         return [theirs[id(x)] for x in self._sums] if is_alike else []
-
-    def _of_sums(self, vector: jax.Array) -> dict[str, jax.Array]:
-        parts = zip(self._sums, jnp.split(vector, self._ends[:-1]), strict=True)
-        values = {id(v): x.reshape(v.aval.shape) for v, x in parts}  # A literal has no hash.
-
-        def read(atom: Any, dtype: Any) -> jax.Array:
-            x = jnp.asarray(values.get(id(atom), getattr(atom, "val", None)))
-            is_rounded = x.dtype == vector.dtype and not jnp.issubdtype(dtype, jnp.inexact)
-            return (jnp.round(x) if is_rounded else x).astype(dtype)
-
-        for each, function in zip(self._equations, self._functions, strict=True):
-            name, is_float = (
-                each.primitive.name,
-                jnp.issubdtype(each.outvars[0].aval.dtype, jnp.floating),
-            )
-            if name == "convert_element_type" and is_float:
-                results = [read(each.invars[0], vector.dtype)]
-            elif name in _WIDENED or (name == "div" and is_float):
-                operands = [read(v, vector.dtype) for v in each.invars]
-                results = [each.primitive.bind(*operands, **each.params)]
-            else:
-                results = function(*(read(v, v.aval.dtype) for v in each.invars))
-            values.update(zip(map(id, each.outvars), results, strict=True))
-        return {name: read(x, vector.dtype) for name, x in self._metrics.items()}

@@ -26,7 +26,7 @@ from jaxdec.models.gpt import Gpt
 from jaxdec.models.pure import take_apart
 from jaxdec.models.stored_weights import StoredWeight, read_stored
 from jaxdec.models.transformer import Transformer
-from jaxdec.run.tasks import assignments, learned_state, metric_kinds, seed_state
+from jaxdec.run.tasks import assignments, learned_state, pooled_metrics, seed_state
 from jaxdec.run.tasks.assignments import ASSIGNED
 from jaxdec.run.tasks.classification import is_built_in
 from jaxdec.run.tasks.objective import (
@@ -110,11 +110,10 @@ def make_objective(
     found = dataclasses.replace(found, takes_step=takes_step(loss))
     adapter = found.pure.adapter
     kind = adapter.module_type if isinstance(adapter, NnxAdapter) else None
-    if kind in (Gpt, Transformer) and (has_only_means or is_built_in(loss)):
-        return dataclasses.replace(found, predicts_tokens=True)
-    if has_only_means:
-        return found
-    return dataclasses.replace(found, pooling=metric_kinds.find(found, batch, train=True).pooling)
+    predicts_tokens = kind in (Gpt, Transformer) and (has_only_means or is_built_in(loss))
+    if has_only_means or predicts_tokens:
+        return dataclasses.replace(found, has_only_means=True, predicts_tokens=predicts_tokens)
+    return dataclasses.replace(found, pooling=pooled_metrics.find(found, batch, train=True))
 
 
 def is_evaluated_at_random(found: Objective, loss: Callable[..., Any], batch: PyTree) -> bool:

@@ -1,10 +1,18 @@
 """Replaces the jitted calls of a jaxpr by their equations, so that all variables can be read."""
 
+from collections.abc import Callable
 from typing import Any
 
 from jax.extend import core
 
 from jaxdec.xla import internals
+
+# The parameter in which each of these primitives holds a function that it only calls.
+_CALLS = {
+    **dict.fromkeys(("closed_call", "custom_jvp_call", "custom_vjp_call"), "call_jaxpr"),
+    "custom_vmap_call": "call",
+    "jit": "jaxpr",
+}
 
 
 def inline(closed: core.ClosedJaxpr) -> tuple[core.Jaxpr, list[Any]]:
@@ -15,6 +23,24 @@ def inline(closed: core.ClosedJaxpr) -> tuple[core.Jaxpr, list[Any]]:
     >>> [each.primitive.name for each in jaxpr.eqns]
     ['exp']
     """
+    return _inlined(closed, lambda x: x.params["jaxpr"] if x.primitive.name == "jit" else None)
+
+
+def open_calls(closed: core.ClosedJaxpr) -> tuple[core.Jaxpr, list[Any]]:
+    """Like `inline`, but also opens checkpoints and functions with custom derivatives."""
+    return _inlined(closed, called)
+
+
+def called(equation: core.JaxprEqn) -> core.ClosedJaxpr | None:
+    """Returns the body of an equation that `open_calls` opens, or None for any other."""
+    name = "jaxpr" if internals.is_checkpoint(equation) else _CALLS.get(equation.primitive.name)
+    body = None if name is None else internals.params_of(equation)[name]
+    return body if body is None or hasattr(body, "consts") else core.ClosedJaxpr(body, [])
+
+
+def _inlined(
+    closed: core.ClosedJaxpr, body_of: Callable[[core.JaxprEqn], Any]
+) -> tuple[core.Jaxpr, list[Any]]:
     equations: list[core.JaxprEqn] = []
     constants: dict[core.Var, Any] = {}
 
@@ -28,8 +54,8 @@ def inline(closed: core.ClosedJaxpr) -> tuple[core.Jaxpr, list[Any]]:
             return [v if isinstance(v, core.Literal) else renamed[v] for v in atoms]
 
         for each in body.eqns:
-            if each.primitive is core.primitives.jit_p:
-                results = add(each.params["jaxpr"], read(each.invars))
+            if (inner := body_of(each)) is not None:
+                results = add(inner, read(each.invars))
             else:  # One body may be called several times, so it needs new variables.
                 results = [core.Var(v.aval) for v in each.outvars]
                 equations.append(each.replace(invars=read(each.invars), outvars=results))

@@ -9,7 +9,7 @@ from jax.extend.core import primitives
 
 from jaxdec.xla import internals
 from jaxdec.xla.scheduling import barrier
-from jaxdec.xla.tracing.jaxprs import free_inputs, outputs_of
+from jaxdec.xla.tracing.jaxprs import free_inputs, jaxprs_of, outputs_of
 
 # The parameter in which each of these primitives holds its body.
 _BODIES = {
@@ -18,6 +18,8 @@ _BODIES = {
     primitives.while_p: "body_jaxpr",
     primitives.cond_p: "branches",
 }
+# These primitives are bound to functions, and not to the jaxprs that their equations hold.
+_BOUND_TO_FUNCTIONS = "closed_call", "custom_jvp_call", "custom_vjp_call"
 
 
 def bodies_of(equation: core.JaxprEqn) -> list[core.Jaxpr]:
@@ -62,6 +64,16 @@ def as_function(
         whole, constvars=[], invars=inputs, outvars=outputs, eqns=list(equations), effects=effects
     )
     return core.jaxpr_as_fun(core.ClosedJaxpr(part, []))
+
+
+def apply(equation: core.JaxprEqn, operands: Sequence[Any], **changed: Any) -> list[Any]:
+    """Applies an equation's primitive to operands, with some of its parameters `changed`."""
+    if equation.primitive.name.startswith(_BOUND_TO_FUNCTIONS):
+        inputs = [core.Var(v.aval) for v in equation.invars]
+        own = [equation.replace(invars=inputs)]
+        return as_function(jaxprs_of(equation)[0], own, inputs, equation.outvars)(*operands)
+    results = equation.primitive.bind(*operands, **equation.params | changed)
+    return list(results) if equation.primitive.multiple_results else [results]
 
 
 def evaluate(closed: core.ClosedJaxpr, shapes: Any, *args: Any) -> Any:

@@ -1,0 +1,219 @@
+"""Computes what a loss returns on all test rows at once, while the model sees one batch at a time.
+
+The loss is traced on all rows, which takes no memory. Its head is what provably treats the rows
+separately, and runs on batches. These yield sums, maxima and the like, and for a formula such as a
+median a few numbers for each row. The tail is the rest, and runs once, on the host.
+"""
+
+import functools
+import hashlib
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend import core
+
+from jaxdec._typing import PyTree
+from jaxdec.errors import ConfigError
+from jaxdec.run.evaluation.eval_batches import row_count
+from jaxdec.run.evaluation.tally import ROWS, Parts
+from jaxdec.run.tasks import row_batches, wide
+from jaxdec.run.tasks.objective import Objective
+from jaxdec.run.tasks.row_flow import Flow, Schedule
+from jaxdec.run.tasks.row_links import Cut
+from jaxdec.workdir import scale_state
+from jaxdec.xla import internals
+from jaxdec.xla.tracing import jaxprs
+from jaxdec.xla.tracing.inlining import open_calls
+
+
+class WrongPlanError(ConfigError):
+    """The real batches of a test set contradict the trace of its loss."""
+
+    def __init__(self, plan: "AllRows", reason: str):
+        super().__init__(f"the test set cannot be scored, because {reason}; pad it to one shape")
+        self.plan, self.reason = plan, reason
+
+
+class Trace:
+    """A loss on all rows of a test set.
+
+    Args:
+      metrics: A function of a model's arrays and a batch.
+      model: The shapes of those arrays.
+      batch: The shapes of all rows.
+
+    Attributes:
+      flow: How its variables depend on the rows.
+      constants: The values of its first inputs.
+      outputs: The variable or literal of each metric.
+      columns: Its inputs for the batch.
+      sent: The variables that do not depend on the rows, and that a tail gets from the head,
+        because they are smaller than the arrays of the model from which they come.
+    """
+
+    def __init__(self, metrics: Callable[[PyTree, PyTree], Any], model: PyTree, batch: PyTree):
+        closed, names = jax.make_jaxpr(metrics, return_shape=True)(model, batch)
+        jaxpr, self.constants = open_calls(closed)
+        jaxpr = internals.dce_jaxpr(jaxpr, instantiate=True)[0]
+        self.outputs = dict(zip(sorted(names), jaxpr.outvars, strict=True))
+        start = len(jaxpr.invars) - len(jax.tree.leaves(batch))
+        self.columns: list[Any] = jaxpr.invars[start:]
+        cuts = [None] * start + [Cut(0)] * len(self.columns)
+        self.flow = Flow(jaxpr, cuts, row_count(batch))
+        self.sent = set(jaxpr.invars[len(self.constants) : start])
+        costs = {v: _bytes(v) for v in self.sent}
+        for each in jaxpr.eqns:
+            if cost := sum(costs.get(v, 0) for v in jaxprs.inputs_of(each)):
+                for v in filter(self.flow.is_fixed, each.outvars):
+                    costs[v] = min(cost, _bytes(v))
+                    self.sent.update([v] * (_bytes(v) <= cost and not each.effects))
+
+
+class AllRows:
+    """The `Plan` that gives some metrics of a `Trace` exactly.
+
+    Attributes:
+      names: The metrics.
+      is_checked: Whether real rows have confirmed that the head treats them separately.
+    """
+
+    def __init__(self, trace: Trace, names: Collection[str]):
+        self._trace, self.names, self.is_checked = trace, sorted(names), False
+        flow = trace.flow
+        needed = dict.fromkeys(jaxprs.variables(trace.outputs[name] for name in self.names))
+        self._tail: list[Any] = []
+        for each in reversed(flow.jaxpr.eqns):
+            is_read = any(v in needed and not self._is_from_head(v) for v in each.outvars)
+            if is_read or (each.effects and id(each) not in flow.steps):
+                self._tail.append(each)
+                needed |= dict.fromkeys(jaxprs.inputs_of(each))
+        self._tail.reverse()
+        made = {v for each in self._tail for v in each.outvars}
+        self._kept = [v for v in needed if self._is_from_head(v) and v not in made]
+        self._head = Schedule(flow, [(v, flow.cuts.get(v)) for v in self._kept], trace.constants)
+        kinds = (ROWS if v in flow.cuts else flow.merges.get(v, "same") for v in self._kept)
+        self._keys = [(kind, str(i)) for i, kind in enumerate(kinds)]
+
+    def _is_from_head(self, variable: Any) -> bool:
+        flow = self._trace.flow
+        return variable in flow.cuts or variable in flow.merges or variable in self._trace.sent
+
+    def bytes(self, models: int) -> float:
+        """Returns the memory for what several models keep, and for the intermediates of one."""
+        results = (v for each in jaxprs.walk(self._tail) for v in each.outvars)
+        arrays = [v for v in results if isinstance(v.aval, jax.core.ShapedArray)]
+        return models * sum(map(_bytes, self._kept)) + jaxprs.bytes_of(arrays) + self._head.bytes
+
+    @property
+    def divides_rows(self) -> bool:
+        """Whether the tail divides the rows by their position, as into pairs or halves."""
+        names, cuts = ("reshape", "slice", "split"), self._trace.flow.cuts
+        dividing = (each for each in self._tail if each.primitive.name in names)
+        return any(v in cuts for each in dividing for v in jaxprs.variables(each.invars[:1]))
+
+    def __call__(
+        self, objective: Objective, model: PyTree, batch: PyTree, numbers: jax.Array
+    ) -> dict[str, Any]:
+        params, statistics, frozen = model
+        arrays = jax.tree.leaves((params, scale_state.without_loss_scale(statistics), frozen))
+        return self._of_batch(arrays, jax.tree.leaves(batch), numbers)
+
+    def _of_batch(self, model: list[Any], columns: list[Any], numbers: jax.Array) -> dict[str, Any]:
+        flow, size = self._trace.flow, len(columns[0])
+        traced = [((size, *v.aval.shape[1:]), v.aval.dtype) for v in self._trace.columns]
+        if [(x.shape, x.dtype) for x in columns] != traced:
+            raise WrongPlanError(self, "its rows differ in shape")
+        window = row_batches.Window(flow.rows, size, numbers[1], numbers[2])
+        found = row_batches.run(self._head, window, [*model, *columns])
+        for i, v in enumerate(self._kept):
+            if cut := flow.cuts.get(v):
+                by_row = jnp.moveaxis(found[i], cut.axis, 0).reshape(cut.outer, size, -1)
+                found[i] = by_row.swapaxes(0, 1).reshape(size, -1)
+        return {name: x for (_, name), x in zip(self._keys, found, strict=True)}
+
+    @functools.cache  # noqa: B019
+    def digest(self, size: int) -> str:
+        """Returns a text that is equal for plans whose heads compute the same on `size` rows."""
+        inputs: list[Any] = self._trace.flow.jaxpr.invars[len(self._trace.constants) :]
+        shapes = [jax.ShapeDtypeStruct(v.aval.shape, v.aval.dtype) for v in inputs]
+        start = len(shapes) - len(self._trace.columns)
+        columns = [x.update(shape=(size, *x.shape[1:])) for x in shapes[start:]]
+        closed = jax.make_jaxpr(self._of_batch)(shapes[:start], columns, np.zeros(3, np.int32))
+        found = hashlib.sha256(f"{self._keys}{closed.jaxpr}".encode())
+        for x in closed.consts:
+            is_key = jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
+            found.update(np.asarray(jax.random.key_data(x) if is_key else x).tobytes())
+        return found.hexdigest()
+
+    def parts(self, outputs: Mapping[str, Any], count: int) -> Parts:
+        found = {}
+        for kind, name in self._keys:
+            x = outputs[name]
+            if kind == ROWS:
+                x = np.array(x[..., :count, :])
+            elif isinstance(x, tuple):
+                wrapped, rough = x
+                period = 2.0 ** (8 * wrapped.dtype.itemsize)
+                x = wrapped + period * np.round((rough.astype(float) - wrapped) / period)
+            elif kind in ("sum", "prod"):
+                x = x.astype(np.promote_types(x.dtype, float))
+            found[kind, name] = x
+        return found
+
+    def metrics(self, totals: Parts, models: int) -> dict[str, np.ndarray]:
+        flow, inputs = self._trace.flow, [totals[key] for key in self._keys]
+        for i, v in enumerate(self._kept):
+            if cut := flow.cuts.get(v):
+                shape = list(v.aval.shape)
+                moved = shape.pop(cut.axis), *shape
+                by_row = inputs[i].reshape(models, flow.rows, cut.outer, -1).swapaxes(1, 2)
+                inputs[i] = np.moveaxis(by_row.reshape(models, *moved), 1, cut.axis + 1)
+        found = zip(self.names, self._compiled_tail(inputs, models), strict=True)
+        return {name: x.astype(float) for name, x in found}
+
+    @functools.cached_property
+    def _compiled_tail(self) -> Callable[[Sequence[np.ndarray], int], list[np.ndarray]]:
+        trace, read = self._trace, set(jaxprs.free_inputs(self._tail))
+        outputs = [trace.outputs[name] for name in self.names]
+        read.update(jaxprs.variables(outputs))
+        constants = zip(trace.flow.jaxpr.invars, trace.constants, strict=False)
+        return wide.function(
+            self._tail, self._kept, outputs, [x for x in constants if x[0] in read]
+        )
+
+    def check(self, batch: PyTree, count: int, parts_of: Callable[[PyTree, int], Parts]) -> None:
+        """Checks that the parts of half a batch stay the same if its other rows are replaced.
+
+        Args:
+          batch: A padded batch.
+          count: Its number of real rows.
+          parts_of: Computes the parts of the first rows of a batch.
+
+        Raises:
+          WrongPlanError: They do not.
+        """
+
+        def replaced(x: Any) -> Any:
+            rows = np.asarray(x)[np.arange(len(x)) % half]
+            if not isinstance(x, jax.Array):
+                return rows
+            return jax.device_put(rows, x.sharding if x.committed else None)
+
+        if half := count // 2:
+            first, second = parts_of(batch, half), parts_of(jax.tree.map(replaced, batch), half)
+            for key, x in first.items():
+                x, y = np.asarray(x, complex), np.asarray(second[key], complex)
+                scale = np.abs(x).max(initial=0, where=np.isfinite(x))
+                if not np.allclose(x, y, 0, 1e-2 * scale, equal_nan=True):
+                    raise WrongPlanError(self, "a row's results depend on its batch")
+        self.is_checked = True
+
+
+def _bytes(variable: core.Var) -> float:
+    """Returns the size of an array on the host, which cannot hold random keys."""
+    is_key = jnp.issubdtype(variable.aval.dtype, jax.dtypes.extended)  # type: ignore[attr-defined]
+    return math.inf if is_key else jaxprs.bytes_of([variable])

@@ -1,0 +1,255 @@
+"""A test score equals the loss on all rows at once, or is marked as an estimate."""
+
+import json
+
+import hypothesis
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+from hypothesis import strategies as st
+
+import jaxdec
+from jaxdec.loop.reporting.metrics import summary_table
+from jaxdec.migration.former_scores import other_than_means
+from jaxdec.run.evaluation import plans
+from jaxdec.run.tasks import row_links
+from jaxdec.trainer import arguments
+from tests.support.seeds import first_seed
+
+KEY = jax.random.fold_in(jax.random.key(0), 0)
+W = np.float32([1, -2, 0.5])
+
+# Functions of an array [rows, 3], integer labels [rows] and a key, which keep the array's shape.
+CHANGES = {
+    "tanh": lambda x, y, key: jnp.tanh(x),
+    "constant": lambda x, y, key: 5020 * x / len(x),
+    "mask": lambda x, y, key: jnp.where(y[:, None] > 0, x, 0),
+    "first rows": lambda x, y, key: x * (jnp.arange(len(x)) < 3)[:, None],
+    "table": lambda x, y, key: x + np.linspace(0, 1, len(x), dtype="f")[:, None],
+    "noise": lambda x, y, key: x + jax.random.normal(key, x.shape),
+    "dropout": lambda x, y, key: x * jax.random.bernoulli(key, 0.5, x.T.shape).T,
+    "own keys": lambda x, y, key: (
+        x * jax.vmap(lambda k: jax.random.uniform(k, (3,)))(jax.random.split(key, len(x)))
+    ),
+    "shuffle": lambda x, y, key: jax.random.permutation(key, x),
+    "sort rows": lambda x, y, key: jnp.sort(x, 0),
+    "sort each": lambda x, y, key: jnp.sort(x, 1),
+    "cummax": lambda x, y, key: jax.lax.cummax(x, 0),
+    "reverse": lambda x, y, key: x[::-1],
+    "center": lambda x, y, key: x - x.mean(0, keepdims=True),
+    "softmax": lambda x, y, key: jax.nn.softmax(x),
+    "pick": lambda x, y, key: x - x[jnp.arange(len(x)), y][:, None],
+    "take": lambda x, y, key: x * jnp.take_along_axis(x, y[:, None], 1),
+    "set": lambda x, y, key: x.at[:, 1].set(y.astype("f")),
+    "time major": lambda x, y, key: (x.T.ravel() * jnp.arange(x.size, dtype="f")).reshape(3, -1).T,
+    "scramble": lambda x, y, key: x.reshape(3, -1).T,
+    "recurrence": lambda x, y, key: (
+        jax.lax.scan(lambda h, x: (jnp.tanh(h + x),) * 2, jnp.zeros(len(x)), x.T)[1].T
+    ),
+    "map": lambda x, y, key: jax.lax.map(jnp.cumsum, x),
+    "branch": lambda x, y, key: jax.lax.cond(
+        jax.random.bernoulli(key), jnp.sin, jnp.ones_like, jax.checkpoint(jax.nn.relu)(x)
+    ),
+}
+REDUCTIONS = {
+    "mean": lambda x, y: x.mean(),
+    "root": lambda x, y: jnp.sqrt((x**2).mean()),
+    "masked": lambda x, y: jnp.mean(x, where=y[:, None] != 1),
+    "max": lambda x, y: x.max() - x.min(),
+    "median": lambda x, y: jnp.median(x),
+    "std": lambda x, y: x.std(),
+    "gram": lambda x, y: jnp.trace(x.T @ x),
+    "segments": lambda x, y: jnp.ones((3, 3)).at[y].add(x).max(),
+    "count": lambda x, y: (y > 0).sum() * (y < 2).sum() // 2 + (y == 2).any(),
+    "loop": lambda x, y: jax.lax.scan(lambda c, x: (c + x**2, 0), jnp.ones(3), x)[0].max(),
+    "last": lambda x, y: x[-1, 0],
+}
+
+
+def data(rows, seed=0):
+    rng = np.random.default_rng(seed)
+    return {"x": rng.normal(size=(rows, 3)).astype("f"), "y": rng.integers(0, 3, rows, "i4")}
+
+
+def build(loss, test, model=W, **fields):
+    usual = dict(train=data(8), optimizer=optax.sgd(0.0), nodes=2, batch_size=8, lift="simulate")
+    return arguments.parse(model, loss, test=test, **usual | fields).build()
+
+
+def evaluate(*args, **fields):
+    run = build(*args, **fields)
+    return run.evaluator.create()(*run.program.initial_model())
+
+
+def formulas(chains):
+    def loss(w, batch, key, train):
+        found = {}
+        for i, (changes, reduction) in enumerate([] if train else chains):
+            x = batch["x"] * w[None]
+            for j, name in enumerate(changes):
+                x = CHANGES[name](x, batch["y"], jax.random.fold_in(key, j))
+            found[f"{i} {changes} {reduction}"] = REDUCTIONS[reduction](x, batch["y"])
+        return (batch["x"] @ w).mean(), found
+
+    return loss
+
+
+def assert_exact(found, loss, test, form="eval/{}", node=...):
+    assert not [name for name in found if name.endswith("_is_estimate")]
+    for name, x in jax.jit(loss, static_argnums=3)(W, test, KEY, False)[1].items():
+        np.testing.assert_allclose(found[form.format(name)][node], x, 1e-3, 1e-3, err_msg=name)
+
+
+@pytest.mark.slow
+@pytest.mark.weekly("1", "2", "3")
+@pytest.mark.parametrize("draw", range(4))
+def test_random_formulas_equal_the_loss_on_all_rows(draw):
+    changes = st.lists(st.sampled_from(list(CHANGES)), max_size=3)
+
+    @hypothesis.seed(first_seed() + draw)
+    @hypothesis.settings(
+        max_examples=4, deadline=None, database=None, phases=[hypothesis.Phase.generate]
+    )
+    @hypothesis.given(
+        chains=st.lists(
+            st.tuples(changes, st.sampled_from(list(REDUCTIONS))), min_size=4, max_size=6
+        ),
+        rows=st.integers(1, 60),
+        eval_batch=st.integers(1, 30),
+        lift=st.sampled_from(["simulate", "mesh"]),
+    )
+    def check(chains, rows, **layout):
+        loss, test = formulas(chains), data(rows)
+        found = evaluate(loss, test, **layout)
+        assert_exact(found, loss, test)
+        assert_exact(found, loss, test, "eval/{}_nodes")
+
+    check()
+
+
+@pytest.mark.slow
+@pytest.mark.oldest
+def test_each_operation_is_exact_and_those_that_separate_rows_keep_none():
+    chains = [([name], list(REDUCTIONS)[i % len(REDUCTIONS)]) for i, name in enumerate(CHANGES)]
+    assert_exact(evaluate(formulas(chains), data(23), eval_batch=5), formulas(chains), data(23))
+    mixing = {"shuffle", "sort rows", "cummax", "reverse", "center", "scramble"}
+    for name in CHANGES.keys() - {"table", "own keys"}:  # These two are made for all rows.
+        run = build(formulas([([name], "root")]), data(2000))
+        [first, *_] = run.evaluator.create().test_sets
+        assert (first.plan.bytes(1) > 2000) == (name in mixing), name
+
+
+@pytest.mark.slow
+def test_own_test_sets_of_different_sizes_are_exact():
+    loss = formulas([(["constant", "noise"], "mean"), (["cummax"], "median")])
+    own = [data(7, 1), data(1, 2), data(12, 3)]
+    found = evaluate(loss, jaxdec.each_node(own.__getitem__), nodes=3, batch_size=6, eval_batch=5)
+    assert_exact(found, loss, jax.tree.map(lambda *x: np.concatenate(x), *own))
+    for node, test in enumerate(own):
+        assert_exact(found, loss, test, "eval/{}_nodes", node)
+
+
+def test_integers_and_float16_do_not_overflow_on_a_million_rows():
+    def loss(w, batch):
+        y, half = batch["y"], abs(batch["x"][:, 0]).astype("float16")
+        metrics = {"pairs": (y > 0).sum() * (y == 0).sum(), "large": (y * 10**8).sum()}
+        return w.sum(), metrics | {"total": half.sum(), "ratio": half.sum() / (half**2).sum()}
+
+    test = data(10**6)
+    found = evaluate(loss, test, eval_batch=10**5)
+    y, x = test["y"].astype(int), abs(test["x"][:, 0]).astype(float)
+    assert found["eval/pairs"] == np.float32((y > 0).sum() * (y == 0).sum())
+    assert found["eval/large"] == np.float32(y.sum() * 10**8)
+    assert found["eval/total"] == pytest.approx(x.sum(), 1e-3)
+    assert found["eval/ratio"] == pytest.approx(x.sum() / (x**2).sum(), 1e-3)
+
+
+def test_a_divisor_that_overflows_float16_gives_a_marked_estimate():
+    def loss(w, batch):
+        return w.sum(), {"mean": batch["y"].astype("float16").sum() / len(batch["y"])}
+
+    found = evaluate(loss, data(10**5), eval_batch=10**4)
+    assert found["eval/mean"] == pytest.approx(data(10**5)["y"].mean(), 1e-2)
+    assert found["eval/mean_is_estimate"] == 1
+
+
+@pytest.mark.slow
+@pytest.mark.oldest
+@pytest.mark.parametrize("fields", [{}, dict(scan_layers=True, remat=True)], ids=["plain", "scan"])
+def test_a_language_model_has_an_exact_perplexity_in_constant_memory(fields):
+    def loss(model, batch):
+        logits = model(batch["inputs"])
+        mean = optax.softmax_cross_entropy_with_integer_labels(logits, batch["labels"]).mean()
+        return mean, {"perplexity": jnp.exp(mean)}
+
+    def tokens(rows):
+        inputs, labels = np.random.default_rng(0).integers(0, 11, (2, rows, 4))
+        return {"inputs": inputs, "labels": labels}
+
+    model = jaxdec.models.Gpt((4,), 11, layers=2, heads=2, width=8, rngs=nnx.Rngs(0), **fields)
+    expected = float(nnx.jit(loss)(model, tokens(13))[1]["perplexity"])
+    for each in loss, jaxdec.make_loss():
+        found = evaluate(each, tokens(13), model, train=tokens(8), eval_batch=5)
+        assert found["eval/perplexity"] == pytest.approx(expected, 1e-3)
+    [[small], [large]] = (
+        build(loss, tokens(n), model, train=tokens(8)).evaluator.create().test_sets
+        for n in (1000, 10_000)
+    )
+    assert small.plan.bytes(1) == large.plan.bytes(1) < 100
+
+
+def test_real_rows_reveal_a_wrong_rule(monkeypatch, capsys):
+    monkeypatch.setitem(row_links._RULES, "rev", row_links._RULES["neg"])
+    found = evaluate(lambda w, b: (b["x"][::-1] @ w * b["y"]).mean(), data(20), eval_batch=10)
+    assert found["eval/loss_is_estimate"] == 1
+    assert "a row's results depend on its batch" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("form", [iter, list])
+def test_rows_of_different_shapes_give_marked_estimates(form):
+    def loss(w, x):
+        return w.sum() * 0 + x.mean(), {"perplexity": jnp.exp(x.mean()), "count": (x > 0).sum()}
+
+    rows = [np.full(n, n, "f") for n in (1, 2, 3)]
+    test = iter([x[None] for x in rows]) if form is iter else [{"x": x} for x in rows]
+    train = np.ones((8, 2), "f") if form is iter else {"x": np.ones((8, 2), "f")}
+    found = evaluate(lambda w, b: loss(w, *jax.tree.leaves(b)), test, train=train, eval_batch=1)
+    assert (found["eval/loss"], found["eval/count"], found["eval/count_is_estimate"]) == (2, 6, 1)
+    assert found["eval/perplexity"] == pytest.approx(np.exp(2))
+
+
+def with_median(w, batch):
+    return (batch["x"] @ w).mean(), {"median": jnp.median(batch["x"] @ w)}
+
+
+@pytest.mark.slow
+def test_an_estimate_is_marked_in_the_summary_and_in_tables(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(plans, "MOST_BYTES", 100)
+    fields = dict(train=data(8), test=data(50), nodes=2, batch_size=4, steps=2, eval_batch=10)
+    fields |= dict(variants={"Ours": dict(optimizer=optax.sgd(0.1))}, seeds=1, eval_every=1)
+    study = jaxdec.compare(W, with_median, workdir=tmp_path, **fields)
+    assert capsys.readouterr().err.count("except loss, are estimates from batches, because") == 1
+    summary = json.loads(next(tmp_path.rglob("summary.json")).read_text())
+    assert [name for name in summary if "estimate" in name] == ["eval/median_is_estimate"]
+    printed = dict(zip(*(column.cells for column in summary_table(summary).columns), strict=True))
+    assert printed["eval/median"].endswith("(estimate)")
+    assert not printed["eval/loss"].endswith("(estimate)")
+    assert [x for x in study.cells(has_all_metrics=True).header if "estimate" in x] == [
+        "test median (estimate)",
+        "test median of nodes (estimate)",
+    ]
+    assert study.table[0]["eval/median_is_estimate"] == 1
+
+
+def test_only_stored_scores_that_are_not_plain_means_count_as_outdated():
+    def loss(w, batch):
+        x, mask = batch["x"] @ w, batch["y"] > 0
+        mean = (x * mask).sum() / jnp.maximum(mask.sum(), 1)
+        metrics = {"percent": 100 * mean, "of rows": x.mean(), "scaled": 5020 * mean}
+        return mean + (w**2).sum(), metrics | {"root": mean**0.5, "weight": mask.sum()}
+
+    assert other_than_means(build(loss, data(20)).evaluator.trace) == ["of rows", "root", "scaled"]
+    assert other_than_means(build(with_median, data(20)).evaluator.trace) == ["median"]
