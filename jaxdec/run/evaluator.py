@@ -49,7 +49,7 @@ class Evaluator:
     def create(self) -> Evaluation:
         """Returns the evaluation of the run's test data."""
         program, dataset = self.program, self.data.dataset
-        batches: dict[Pass, Iterable[Batch]] = {}
+        batches: dict[Pass, Any] = {}
         for name, test in dataset.test_sets.items():
             batches |= self._passes(name, test)
         for name, own in dataset.own_tests(program.own_nodes):
@@ -206,7 +206,8 @@ class Evaluator:
                 planner.explain(name, exact, reason)
             return Pass(name, planner.estimates(first, exact), is_estimate=count > 1)
 
-        like, plans, found = _example(test), self._plans(test), {}
+        like, plans = _example(test), self._plans(test)
+        found: dict[Pass, Iterable[Batch]] = {}
         if plans.exact is not None:
             is_list = isinstance(test, list)
             size = max(map(eval_batches.row_count, test)) if is_list else self._even_rows(len(test))

@@ -39,7 +39,8 @@ class ByBatches:
         key = jax.random.fold_in(jax.random.key(0), numbers[0])
 
         def call() -> Any:
-            return objective(*model, batch, key, train=False)
+            params, statistics, frozen = model
+            return objective(params, statistics, frozen, batch, key, train=False)
 
         if self.pooling is None:
             return call()[1]

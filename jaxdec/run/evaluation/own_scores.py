@@ -48,9 +48,8 @@ def evaluate(tests: OwnTests, score: Score, gather: Gather, scored: Any) -> dict
 
     distinct = sorted(set(sizes.tolist()) - {0})
     if (planner := tests.planner) is None:
-        return _summary(
-            *run(tests, tests.plan, dict.fromkeys(distinct, tests.plan), [distinct]), pooled
-        )
+        mean, nodes = run(tests, tests.plan, dict.fromkeys(distinct, tests.plan), [distinct])
+        return _summary(mean, nodes, pooled)
     like = tests.filler
     if not sizes.all():  # A process without test data learns its columns, but none of its rows.
         empty = jax.tree.map(lambda x: np.asarray(x)[:0], tests.example)

@@ -123,7 +123,8 @@ class Planner:
         def metrics(model: PyTree, batch: PyTree) -> Any:
             def call() -> Any:
                 key = jax.random.fold_in(jax.random.key(0), 0)
-                return objective(*model, batch, key, train=False)[1]
+                params, statistics, frozen = model
+                return objective(params, statistics, frozen, batch, key, train=False)[1]
 
             return isolated(call) if objective.spans_nodes else call()
 

@@ -109,7 +109,8 @@ class SmallEvaluation(evaluate.Evaluation):
 
         @functools.cache
         def finish() -> Scores:
-            found, distance = {}, np.asarray(wait())
+            found: Scores = {}
+            distance = np.asarray(wait())
             for each, tally in tallies.items():
                 stacked = each.plan.metrics(tally.totals(), self._placement.n + 1)
                 stacked.pop(WEIGHT, None)

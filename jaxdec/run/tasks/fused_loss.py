@@ -135,7 +135,7 @@ def _from_odds(
             d_x = d_x_NxD.astype(features.dtype).reshape(chunk[0].shape)
         return d_head, (jnp.where(counts_N, jnp.log1p(total_N), 0), counts_N & ~is_beaten_N, d_x)
 
-    zeros = jnp.zeros_like(features, jnp.float32, shape=head.shape) if 0 in trained else None
+    zeros: Any = jnp.zeros_like(features, jnp.float32, shape=head.shape) if 0 in trained else None
     chunks = chunked.cut(budget, head, features, labels)
     d_head, (losses, is_correct, d_chunks) = jax.lax.scan(add_chunk, zeros, chunks)
     gradients = {

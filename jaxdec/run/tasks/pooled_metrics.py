@@ -160,7 +160,8 @@ class _Loss:
         own = wide.function(equations, leaves, atoms, list(self._constants.items()))(values, 1)
         other = wide.function(
             [twin for each, twin in pairs if id(each) in known],
-            *([twins[id(v)] for v in each] for each in (leaves, atoms)),
+            [twins[id(v)] for v in leaves],
+            [twins[id(v)] for v in atoms],
             list(larger._constants.items()),
         )(doubled, 1)
         found = {}
@@ -185,17 +186,18 @@ class _Loss:
         for each in self._jaxpr.eqns:
             if not of_model.isdisjoint(jaxprs.inputs_of(each)):
                 of_model.update(each.outvars)
-            numbers = [v for v in each.invars if isinstance(v, core.Literal)]
+            numbers: list[Any] = [v for v in each.invars if isinstance(v, core.Literal)]
             numbers = [v for v in numbers if jnp.issubdtype(v.aval.dtype, jnp.inexact)]
             counts = any(not np.array_equal(v.val, twins[id(v)].val, True) for v in numbers)
             if counts or not scaled.isdisjoint(jaxprs.inputs_of(each)):
                 scaled.update(v for v in each.outvars if v not in flow.mixed)
         atoms: dict[int, Any] = {}
-        leaves, equations = [], {}
+        leaves, equations = [], dict[int, Any]()
 
         @functools.cache
         def is_known(variable: Any) -> bool:
-            made, is_alike = self._makers.get(variable), _is_alike(variable, twins)
+            made: Any = self._makers.get(variable)
+            is_alike = _is_alike(variable, twins)
             is_input = variable in of_model and flow.is_fixed(variable)
             is_mean = variable is self._reported and not all(
                 flow.is_fixed(v) or self.is_of_sums(v) for v in made.invars

@@ -24,13 +24,13 @@ class Window(NamedTuple):
       rows: The number of all rows.
       size: The number of rows in the batch.
       first: The index of its first row.
-      count: The number of its rows that are not padding.
+      real: The number of its rows that are not padding.
     """
 
     rows: int
     size: int
     first: jax.Array
-    count: jax.Array
+    real: jax.Array
 
     def shape(self, atom: Any, cut: Cut) -> tuple[int, ...]:
         """Returns the shape of the batch's part of a variable."""
@@ -48,7 +48,7 @@ class Window(NamedTuple):
         """Replaces the padding in the batch's part of a variable."""
         inner = x.shape[cut.axis] // (cut.outer * self.size)
         grid = jax.lax.broadcasted_iota("int32", (cut.outer, self.size, inner), 1)
-        is_real = jax.lax.broadcast_in_dim((grid < self.count).ravel(), x.shape, [cut.axis])
+        is_real = jax.lax.broadcast_in_dim((grid < self.real).ravel(), x.shape, [cut.axis])
         return jax.lax.select(is_real, x, jnp.full(x.shape, fill, x.dtype))
 
 

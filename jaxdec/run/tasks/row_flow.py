@@ -292,7 +292,7 @@ def _step_for(equation: Any, result: int, cut: Cut, rows: int) -> Step | None:
 def _counts_entries(equation: Any) -> bool:
     """Returns whether random bits are a hash of the key and of a 32-bit position in the array."""
     key, bits = equation.invars[0].aval, equation.outvars[0].aval
-    is_threefry = str(key.dtype) == "key<fry>" and jax.config.jax_threefry_partitionable  # type: ignore[attr-defined]
+    is_threefry = str(key.dtype) == "key<fry>" and jax.config.jax_threefry_partitionable
     return is_threefry and not key.ndim and bits.size < 2**32 and bits.dtype.itemsize <= 4
 
 
@@ -301,7 +301,7 @@ def _reshaped(equation: Any, cut: Cut, old: Any, new: Any, rows: int) -> Cut | N
     return cut.reshaped(old.aval.shape, new.aval.shape, rows) if is_plain else None
 
 
-def _is_sum(body: core.Jaxpr, old: Any, new: Any) -> bool:
+def _is_sum(body: Any, old: Any, new: Any) -> bool:
     """Returns whether a loop only adds to a carry of wide floats, and reads it nowhere else."""
     readers = [each for each in body.eqns for v in each.invars if v is old]
     if any(v is old for v in body.outvars):

@@ -129,7 +129,8 @@ def _results(equation: Any, operands: list[jax.Array]) -> Sequence[jax.Array]:
     types[part] = [_wide(t, always=has_sums) for t in traced[part]]
     operands, dtype = list(map(_cast, operands, types)), equation.outvars[0].aval.dtype
     if name == "scatter-add":
-        return [jax.lax.scatter_add(*operands, params["dimension_numbers"], mode=params["mode"])]  # type: ignore[call-arg]
+        (table, indices, updates), numbers = operands, params["dimension_numbers"]
+        return [jax.lax.scatter_add(table, indices, updates, numbers, mode=params["mode"])]
     if name == "dot_general":
         return apply(equation, operands, preferred_element_type=_wide(dtype, always=has_sums))
     if name == "mul" and params.get("out_dtype"):

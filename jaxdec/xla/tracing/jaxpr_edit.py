@@ -69,7 +69,7 @@ def as_function(
 def apply(equation: core.JaxprEqn, operands: Sequence[Any], **changed: Any) -> list[Any]:
     """Applies an equation's primitive to operands, with some of its parameters `changed`."""
     if equation.primitive.name.startswith(_BOUND_TO_FUNCTIONS):
-        inputs = [core.Var(v.aval) for v in equation.invars]
+        inputs: list[Any] = [core.Var(v.aval) for v in equation.invars]
         own = [equation.replace(invars=inputs)]
         return as_function(jaxprs_of(equation)[0], own, inputs, equation.outvars)(*operands)
     results = equation.primitive.bind(*operands, **equation.params | changed)
