@@ -127,6 +127,8 @@ def _results(equation: Any, operands: list[jax.Array]) -> Sequence[jax.Array]:
     part, types = _WIDE[name], list(traced)
     has_sums = any(x.dtype != t for x, t in zip(operands[part], traced[part], strict=True))
     types[part] = [_wide(t, always=has_sums) for t in traced[part]]
+    if name == "pow":  # An integer exponent has become a float, which the base must match.
+        types = [max(types, key=lambda t: t.itemsize)] * 2
     operands, dtype = list(map(_cast, operands, types)), equation.outvars[0].aval.dtype
     if name == "scatter-add":
         (table, indices, updates), numbers = operands, params["dimension_numbers"]
