@@ -415,7 +415,9 @@ def test_each_process_reads_its_share_of_the_examples(tmp_path):
         job.finish()
     for process in range(2):
         found = json.loads((tmp_path / f"{process}.json").read_text())
-        assert found["read"] == [i for i in range(2, 27) if i // 4 % 2 == process]
+        share = [i for i in range(2, 27) if i // 4 % 2 == process]
+        # The first batch checks the exact form. That ends at the round with the other shape.
+        assert found["read"] == [2, 3, *(i for i in share if i < 16), *share]
         assert found["is_same"]
         assert found["weights"][0] == found["weights"][1] > 0
         assert len(found["trained"]) <= 16 + 4  # A few examples are read to check the data.
