@@ -101,7 +101,7 @@ class Flow:
         if name == "reshape":
             cut = _reshaped(equation, first, equation.invars[0], equation.outvars[0], self.rows)
             return cut and Step(equation, given, (cut,))
-        if name == "optimization_barrier":
+        if name in ("optimization_barrier", "jaxdec_barrier"):
             return Step(equation, given, given)
         if name == "scan":
             return self._scan(equation, given)

@@ -18,7 +18,7 @@ _ELEMENTWISE = """abs acos acosh add add_any and asin asinh atan atan2 atanh bes
     or polygamma population_count pow random_clone random_fold_in random_seed real reduce_precision
     regularized_incomplete_beta rem round rsqrt select_n sharding_constraint shift_left
     shift_right_arithmetic shift_right_logical sign sin sinh sqrt square stop_gradient sub tan tanh
-    threefry2x32 xor zeta"""
+    threefry2x32 xor zeta jaxdec_keep_sharding"""
 # How the results of some rows and of the others combine, for a reduction over the rows.
 _MERGES = {
     "reduce_sum": "sum",

@@ -118,8 +118,8 @@ def _results(equation: Any, operands: list[jax.Array]) -> Sequence[jax.Array]:
     traced = [v.aval.dtype for v in equation.invars]
     if name == "convert_element_type":
         return [_converted(operands[0], traced[0], params["new_dtype"])]
-    if name in (*jaxprs.SUMS, "sharding_constraint"):  # There is one node, on one device.
-        return operands
+    if name in (*jaxprs.SUMS, "sharding_constraint", "jaxdec_keep_sharding"):
+        return operands  # There is one node, on one device.
     if name in ("cond", "scan"):
         return _control_flow(equation, _widened(operands, equation.invars))
     if name not in _WIDE:
