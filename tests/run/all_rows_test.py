@@ -10,6 +10,7 @@ import optax
 import pytest
 from flax import nnx
 from hypothesis import strategies as st
+from jax.experimental import pallas
 
 import jaxdec
 from jaxdec.loop.reporting.metrics import summary_table
@@ -219,6 +220,20 @@ def test_rows_of_different_shapes_give_marked_estimates(form):
     found = evaluate(lambda w, b: loss(w, *jax.tree.leaves(b)), test, train=train, eval_batch=1)
     assert (found["eval/loss"], found["eval/count"], found["eval/count_is_estimate"]) == (2, 6, 1)
     assert found["eval/perplexity"] == pytest.approx(np.exp(2))
+
+
+def test_a_custom_kernel_runs_on_batches_and_gives_a_marked_estimate():
+    def double(x, out):
+        out[...] = 2 * x[...]
+
+    def loss(w, batch):
+        x = jnp.asarray(batch["x"])
+        call = pallas.pallas_call(double, jax.ShapeDtypeStruct(x.shape, x.dtype), interpret=True)
+        return (call(x) @ w).mean()
+
+    found = evaluate(loss, test := data(20), eval_batch=10)
+    assert found["eval/loss"] == pytest.approx(2 * (test["x"] @ W).mean(), rel=1e-5)
+    assert found["eval/loss_is_estimate"] == 1
 
 
 def with_median(w, batch):

@@ -29,6 +29,8 @@ from jaxdec.xla import internals
 from jaxdec.xla.tracing import jaxprs
 from jaxdec.xla.tracing.inlining import open_calls
 
+_KERNELS = ("dot_product_attention_fwd_wrapper", "ffi_call", "pallas_call")
+
 
 class WrongPlanError(ConfigError):
     """The real batches of a test set contradict the trace of its loss."""
@@ -107,6 +109,12 @@ class AllRows:
         results = (v for each in jaxprs.walk(self._tail) for v in each.outvars)
         arrays = [v for v in results if isinstance(v.aval, jax.core.ShapedArray)]
         return models * sum(map(_bytes, self._kept)) + jaxprs.bytes_of(arrays) + self._head.bytes
+
+    @property
+    def kernel(self) -> str | None:
+        """A primitive of the tail that calls an accelerator's kernel, which the host cannot run."""
+        names = (each.primitive.name for each in jaxprs.walk(self._tail))
+        return next((name for name in names if name in _KERNELS), None)
 
     @property
     def divides_rows(self) -> bool:

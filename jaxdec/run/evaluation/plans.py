@@ -98,7 +98,9 @@ class Planner:
             return Plans(None, f"the loss fails on all {rows:,} rows at once ({failure})")
         if any(each.primitive.name == "shard_map" for each in jaxprs.walk(trace.flow.jaxpr.eqns)):
             return Plans(None, "the model divides its rows among devices by shard_map", trace=trace)
-        if (whole := AllRows(trace, trace.outputs)).bytes(models) <= MOST_BYTES:
+        if kernel := (whole := AllRows(trace, trace.outputs)).kernel:
+            return Plans(None, f"the model's kernel {kernel} may mix rows", trace=trace)
+        if whole.bytes(models) <= MOST_BYTES:
             return Plans(whole, trace=trace)
         names: list[str] = []
         for name in sorted(trace.outputs, key=lambda name: name != REPORTED):
