@@ -19,6 +19,7 @@ import jax.numpy as jnp
 from jax.custom_derivatives import SymbolicZero, zero_from_primal
 
 from jaxdec.run.tasks import chunked
+from jaxdec.xla.simulation.predicates import on_any_simulated_node
 
 PASS = "fused_loss"
 # Whether the built-in loss takes this form. JAX keeps a trace for each value, so a workdir's
@@ -108,7 +109,7 @@ def _in_either_form(
         return _Result(loss, correct, dict(zip(trained, gradients, strict=True)))
 
     result, is_in_range = _from_odds(budgets[0 in trained], trained, *arrays)
-    return jax.lax.cond(_for_all_nodes(is_in_range), lambda: result, in_plain_form)
+    return jax.lax.cond(on_any_simulated_node(~is_in_range), in_plain_form, lambda: result)
 
 
 def _from_odds(
@@ -175,14 +176,3 @@ def _of_other_classes(odds_NxV: jax.Array, labels_N: jax.Array) -> tuple[jax.Arr
     offsets = jax.lax.broadcasted_iota(jnp.int32, odds_NxV.shape, 1) - labels_N[:, jnp.newaxis]
     others = jnp.where(offsets == 0, 0, jnp.float32(odds_NxV))
     return others.sum(1), jnp.where(offsets < 0, others >= 1, others > 1).any(1)
-
-
-@jax.custom_batching.custom_vmap
-def _for_all_nodes(flag: jax.Array) -> jax.Array:
-    """Returns one flag for all nodes under `jax.vmap`, which would otherwise run both branches."""
-    return flag
-
-
-@_for_all_nodes.def_vmap
-def _(nodes: int, is_batched: Any, flags: jax.Array) -> tuple[jax.Array, bool]:
-    return _for_all_nodes(flags.all()), False

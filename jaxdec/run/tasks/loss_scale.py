@@ -17,6 +17,7 @@ from jaxdec._typing import PyTree
 from jaxdec.run.tasks.assignments import StateWithAssignments
 from jaxdec.workdir.scale_state import HIGHEST, LOWEST, LossScale, Scaled, without_loss_scale
 from jaxdec.xla.compiled import hlo
+from jaxdec.xla.simulation.predicates import on_any_simulated_node
 
 GROWTH_INTERVAL = 2000  # The scale doubles after this many microbatches without an overflow.
 
@@ -110,7 +111,7 @@ def _retry_until_finite(
         _, exponent, _ = carry
         found, overflows = attempt(exponent)
         lowers = overflows & (exponent > LOWEST)
-        repeats = _on_any_simulated_node(_on_any_node(lowers, together))
+        repeats = on_any_simulated_node(_on_any_node(lowers, together))
         return repeats, exponent - jnp.int32(lowers), (found, overflows)
 
     unused = jax.tree.map(jnp.zeros_like, jax.eval_shape(attempt, first))
@@ -128,17 +129,6 @@ def _devices_per_node() -> int:
 
 def _on_any_node(flag: jax.Array, axes: tuple[str, ...]) -> jax.Array:
     return jax.lax.pmax(jnp.int32(flag), axes) > 0 if axes else flag
-
-
-@jax.custom_batching.custom_vmap
-def _on_any_simulated_node(flag: jax.Array) -> jax.Array:
-    """Gives a loop one predicate under `vmap`, which otherwise refuses an `io_callback` in it."""
-    return flag
-
-
-@_on_any_simulated_node.def_vmap
-def _any_of_batch(_size: int, _is_batched: Any, flags: jax.Array) -> tuple[jax.Array, bool]:
-    return _on_any_simulated_node(flags.any()), False
 
 
 def _on_any_device(flag: jax.Array) -> jax.Array:
