@@ -19,7 +19,8 @@ from rich.progress import track
 from jaxdec.data import prepared
 from jaxdec.data.dataset import Dataset
 from jaxdec.data.text import texts, tokens
-from jaxdec.errors import DataError
+from jaxdec.errors import DataError, first_few, print_warning
+from jaxdec.files import folders
 
 NEEDS = (
     "nothing: Python's own source files; or --source=FOLDER containing .txt, .jsonl or .py files"
@@ -49,14 +50,14 @@ def source_paths(folder: pathlib.Path) -> dict[str, pathlib.Path]:
     Python's own build settings (_sysconfigdata) are left out: they differ between machines.
     """
     folder = folder.expanduser()
-    paths = {
-        path.relative_to(folder).as_posix(): path
-        for path in folder.rglob("*.py")
-        if not SKIPPED.intersection(path.relative_to(folder).parts[:-1])
-        and not path.name.startswith("_sysconfigdata")
-        and path.stat().st_size
-    }
-    return dict(sorted(paths.items()))
+    names = folders.walk(folder, lambda x: x in SKIPPED or x.startswith("_sysconfigdata"))
+    paths = {name: folder / name for name in sorted(names) if name.endswith(".py")}
+    return _each_once({name: x for name, x in paths.items() if x.is_file() and x.stat().st_size})
+
+
+def _each_once(paths: Mapping[str, pathlib.Path]) -> dict[str, pathlib.Path]:
+    further = folders.repeats(dict.fromkeys(paths.values(), "text"))
+    return {name: path for name, path in paths.items() if path not in further}
 
 
 def source_files(folder: pathlib.Path) -> dict[str, np.ndarray]:
@@ -96,10 +97,11 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
     used.
     """
     is_own = source is not None
-    prose = texts.find(source) if source else {}
+    listed = texts.listed(source) if source else {}
+    prose = _each_once({name: path for name, path in listed.items() if texts.is_text(path)})
     source = source or pathlib.Path(sysconfig.get_path("stdlib"))
     check_source(data_dir, source)
-    code = source_paths(source)
+    code = source_paths(source) if source.expanduser().is_dir() else {}
     paths = max(code, prose, key=lambda found: sum(p.stat().st_size for p in found.values()))
     read = _contents if paths is code else texts.sections
     test = divide(np.array([len(content) for _, content in read(paths)], int))
@@ -108,6 +110,11 @@ def prepare(data_dir: pathlib.Path, source: pathlib.Path | None) -> None:
             f"stdlib: {source} holds {len(code)} Python files and {len(prose)} .txt or .jsonl "
             f"files, too few to hold out {TEST_SHARE:.0%} of the text as a test set; set --source "
             "to a folder with more text"
+        )
+    if others := [name for name in listed if name not in paths]:
+        print_warning(
+            f"only the {'Python' if paths is code else '.txt and .jsonl'} files in {source} are "
+            f"read, each once; left out: {first_few(others, 10)}"
         )
     files = {
         split: track(itertools.compress(read(paths), chosen), split, int(chosen.sum()))

@@ -6,28 +6,24 @@ from collections.abc import Iterator, Mapping
 import numpy as np
 
 from jaxdec.errors import DataError
-from jaxdec.files import json_files, text
+from jaxdec.files import folders, json_files, text
 
 # Large files are cut into sections, so that a corpus of one file has a test split too.
 _SECTIONS = 25
 _MIN_SECTION_BYTES, _MAX_SECTION_BYTES = 2**10, 2**24
 
 
-def find(source: pathlib.Path) -> dict[str, pathlib.Path]:
-    """Returns {relative path: path} for the text files in `source`, sorted by relative path.
-
-    `source` is a folder or a single file.
-    """
+def listed(source: pathlib.Path) -> dict[str, pathlib.Path]:
+    """Returns {relative path: path} for a single file, or for all visible ones in a folder."""
     source = source.expanduser()
     if source.is_file():
-        paths = {source.name: source}
-    else:
-        paths = {path.relative_to(source).as_posix(): path for path in source.rglob("*")}
-    return {
-        name: path
-        for name, path in sorted(paths.items())
-        if _suffix(path) in (".txt", ".jsonl") and path.is_file() and "/." not in f"/{name}"
-    }
+        return {source.name: source}
+    return {name: source / name for name in sorted(folders.walk(source))}
+
+
+def is_text(path: pathlib.Path) -> bool:
+    """Returns whether `sections` can read a file."""
+    return _suffix(path) in (".txt", ".jsonl") and path.is_file()
 
 
 def sections(paths: Mapping[str, pathlib.Path]) -> Iterator[tuple[str, np.ndarray]]:

@@ -7,16 +7,16 @@ import os
 import pathlib
 import re
 import unicodedata
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from jaxdec.data import split_names
 from jaxdec.data.progress import TaskProgress
 from jaxdec.data.vision import appearance, images, record_writer
 from jaxdec.errors import DataError, first_few, print_warning
+from jaxdec.files.folders import is_hidden, repeats, walk
 
 IMAGE = re.compile(r"(?is)[^.].*\.(avif|bmp|gif|jfif|jpe?g|png|p[bgp]m|tiff?|webp)")
-_HIDDEN = ".", "__MACOSX"  # The names of hidden folders begin with these.
 _ENTRY = re.compile(r"(.*)\t(\w+) (\d+)\n")  # In the list of intact images.
 _HELD_OUT = 0.1  # The share of each class, if the source has no held-out split.
 UNLABELLED = ""  # The class of a test image that is in no class folder.
@@ -83,19 +83,25 @@ def find(source: pathlib.Path) -> dict[str, list[ImageFile]]:
     """
     root = source.expanduser()
     folders = _split_folders(root)
-    train = _in_classes(folders.get("train", root))
+    if folders:
+        beside = [x.name for x in _visible(root) if x not in folders.values()]
+        _warn_of(f"files and folders beside the splits in {root}", beside)
+    listed = {
+        "train": _in_classes(folders.get("train", root)),
+        "validation": _in_classes(folders.get("validation")),
+        "test": _in_classes(folders.get("test"), is_test=True),
+    }
+    train, held_out, test = each_once(listed).values()
     if len(names := {file.class_name for file in train}) < 2:
         raise DataError(
             f"--source={source} has {len(names)} class folders with training images, but needs at "
             f"least 2; {_LAYOUT}"
         )
-    held_out = _in_classes(folders.get("validation"))
     if not held_out and "validation" in folders and _has_images(folders["validation"]):
         raise DataError(
             f"--source={source}: the images in {folders['validation']} have no classes; move each "
             "into a folder that is named after its class"
         )
-    test = _in_classes(folders.get("test"), is_test=True)
     if not held_out:
         held_out = [file for file in test if file.class_name != UNLABELLED]
         test = [file for file in test if file.class_name == UNLABELLED]
@@ -137,8 +143,30 @@ def _split_folders(root: pathlib.Path) -> dict[str, pathlib.Path]:
     return found
 
 
+def _visible(folder: pathlib.Path) -> list[pathlib.Path]:
+    return sorted(x for x in folder.iterdir() if not is_hidden(x.name))
+
+
 def _subfolders(folder: pathlib.Path) -> list[pathlib.Path]:
-    return sorted(x for x in folder.iterdir() if x.is_dir() and not x.name.startswith(_HIDDEN))
+    return [x for x in _visible(folder) if x.is_dir()]
+
+
+def each_once(found: Splits) -> dict[str, list[ImageFile]]:
+    """Leaves out the further names of an image, or refuses them in another split or class."""
+    uses = {
+        file.path: f"a {split} image" + f" of the class {file.class_name!r}" * bool(file.class_name)
+        for split, files in found.items()
+        for file in sorted(files)
+        if not file.offset  # The images in an archive share its path.
+    }
+    further = repeats(uses)
+    _warn_of("further links to the same images", further)
+    return {split: [x for x in files if x.path not in further] for split, files in found.items()}
+
+
+def _warn_of(what: str, names: Collection[str]) -> None:
+    if names:
+        print_warning(f"{what} are left out: {first_few(sorted(names), 3)}")
 
 
 def _in_classes(folder: pathlib.Path | None, *, is_test: bool = False) -> list[ImageFile]:
@@ -216,23 +244,21 @@ def list_images(
     """Lists class folders, and the images beside them whose class is `known` by their name."""
     if not folder.is_dir():
         return
-    loose = _loose_images(folder)
-    folders, others = _subfolders(folder), []
+    loose, folders, sorted_names = _loose_images(folder), _subfolders(folder), set()
+    others = {x.name for x in _visible(folder)} - loose - {x.name for x in folders}
     for done, each in enumerate(folders):
         show(done / len(folders))
         class_name = unicodedata.normalize("NFC", each.name)  # macOS may decompose accents.
-        for name in _names_below(each):
+        for name in walk(each):
             if IMAGE.fullmatch(name):
-                loose.discard(name)
+                sorted_names.add(name)
                 yield _file(each, name, class_name)
             else:
-                others.append(f"{each.name}/{name}")
-    if others:
-        names = first_few(sorted(others), 3)
-        print_warning(f"files without an image's suffix in {folder} are left out: {names}")
-    yield from (_file(folder, name, known[name]) for name in loose if name in known)
-    if unknown := sorted(loose - known.keys()):
-        print_warning(f"images without a class in {folder} are left out: {first_few(unknown, 3)}")
+                others.add(f"{each.name}/{name}")
+    kept = loose.intersection(known) - sorted_names
+    yield from (_file(folder, name, known[name]) for name in kept)
+    _warn_of(f"files without an image's suffix in {folder}", others)
+    _warn_of(f"images outside the class folders in {folder}", loose - kept)
 
 
 def _loose_images(folder: pathlib.Path) -> set[str]:
@@ -240,18 +266,7 @@ def _loose_images(folder: pathlib.Path) -> set[str]:
 
 
 def _has_images(folder: pathlib.Path) -> bool:
-    return any(map(IMAGE.fullmatch, _names_below(folder)))
-
-
-def _names_below(folder: pathlib.Path) -> Iterator[str]:
-    """Yields the relative paths of the files in a folder and its subfolders, except hidden ones."""
-    for entry in list(os.scandir(folder)):
-        if entry.name.startswith("."):
-            continue
-        if not entry.is_dir():
-            yield entry.name
-        elif not folder.resolve().is_relative_to(os.path.realpath(entry)):  # A link may lead up.
-            yield from (f"{entry.name}/{name}" for name in _names_below(folder / entry.name))
+    return any(map(IMAGE.fullmatch, walk(folder)))
 
 
 def _file(folder: pathlib.Path, name: str, class_name: str) -> ImageFile:
