@@ -1,6 +1,7 @@
 """Builds the `fit` arguments for each configuration, seed and learning rate of a comparison."""
 
 import copy
+import dataclasses
 import functools
 import inspect
 import itertools
@@ -25,6 +26,8 @@ _Tee = type(itertools.tee([0])[0])
 class Variant:
     """One configuration in a comparison: the arguments of `fit`, except seed and learning rate.
 
+    For `counts_held_out`, see `Experiment`.
+
     Attributes:
       rates: The learning rates to try, sorted from smallest to largest, or [None] if the learning
         rate is not tuned.
@@ -33,7 +36,13 @@ class Variant:
       restore: The argument `restore`, or None.
     """
 
-    def __init__(self, shared: Mapping[str, Any], overrides: Mapping[str, Any]):
+    def __init__(
+        self,
+        shared: Mapping[str, Any],
+        overrides: Mapping[str, Any],
+        *,
+        counts_held_out: bool = False,
+    ):
         given = merge_arguments(shared, overrides)
         for name, instead in {"seed": "seeds", "workdir": "workdir", "verbose": "verbose"}.items():
             if name in given:
@@ -53,7 +62,7 @@ class Variant:
         self.rates = _grid(given.pop("learning_rates"))
         self.builds_model = builders.is_builder(given["model"])
         self.restore = given.get("restore")
-        self._arguments = given
+        self._arguments, self._counts_held_out = given, counts_held_out
 
     def experiment(self, seed: int, rate: Any, **others: Any) -> Experiment:
         """Returns the parsed `fit` arguments of a run. `others` replace some of the variant's."""
@@ -65,7 +74,8 @@ class Variant:
             given["algorithm"] = {**options, "learning_rate": rate}
         elif rate is not None:
             given["optimizer"] = _with_rate(optimizer, rate)
-        return arguments.parse(**given, seed=seed)
+        parsed = arguments.parse(**given, seed=seed)
+        return dataclasses.replace(parsed, counts_held_out=self._counts_held_out)
 
     def with_rate(self, program: Program, rate: Any) -> Algorithm:
         """Returns the algorithm of a run with another learning rate, which may be a JAX tracer."""

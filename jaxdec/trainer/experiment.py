@@ -13,7 +13,9 @@ from jaxdec.config.completion import complete_config, frozen, with_overrides
 from jaxdec.config.task import Task
 from jaxdec.data.shards import Shards
 from jaxdec.data.sources import UserData
+from jaxdec.errors import ConfigError, warn
 from jaxdec.identity.processes import built
+from jaxdec.migration.epochs import has_steps
 from jaxdec.run import device_memory, loss_weights
 from jaxdec.run.build import build
 from jaxdec.run.memo import Memo
@@ -22,7 +24,7 @@ from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.run import Run
 from jaxdec.topology import changing
 from jaxdec.topology.labels import are_positions, in_order
-from jaxdec.trainer.epochs import steps_for
+from jaxdec.trainer.epochs import batches_in, count_rows, steps_for
 from jaxdec.trainer.open_fields import config_for_workdir
 from jaxdec.workdir.base_model import with_pinned_revision
 from jaxdec.xla.calls import determinism
@@ -41,6 +43,7 @@ class Experiment:
       graphs: The topology, if it is a function of the step.
       labels: The labels of `graphs`, or of the graph in `config.topology.graph`.
       lift: Where the nodes run, if `config.lift` leaves that open and the caller has chosen.
+      counts_held_out: Whether `epochs` includes a validation split. With None, the workdir decides.
     """
 
     config: ConfigDict
@@ -51,6 +54,7 @@ class Experiment:
     graphs: Callable[[int], Any] | None = None
     labels: Sequence[Hashable] | None = None
     lift: str | None = None
+    counts_held_out: bool | None = None
 
     def build(
         self,
@@ -75,9 +79,7 @@ class Experiment:
             config = with_overrides(config, clock={"method": factories.clock_method(config)})
             apply_preset(config)
         if self.task is not None and self.epochs is not None:
-            # Resizing an elastic run must not change its steps, so they count the given batches.
-            fitted = elastic.resize_to_job(config, processes)
-            steps = steps_for(self.epochs, self.task.train, config.batch_size, fitted, processes)
+            steps = self._steps(self.epochs, self.task, config, processes, folder)
             config = with_overrides(config, steps=steps)
         graphs, labels = self._named_graphs()
 
@@ -110,6 +112,31 @@ class Experiment:
         del run  # Two models may not fit into memory.
         weighted = functools.partial(make, loss_weights=weights, user_data=user_data)
         return elastic.build_for_job(config, processes, weighted)
+
+    def _steps(
+        self,
+        epochs: float,
+        task: Task,
+        config: ConfigDict,
+        processes: Processes,
+        folder: storage.Path | None,
+    ) -> int:
+        """Returns the number of steps in `epochs` passes over the rows that are trained on."""
+        train = task.train
+        if isinstance(train, Shards) and self.labels is not None:
+            train = train.matched(self.labels)
+        rows = count_rows(epochs, train, config, processes)
+        steps, more = (batches_in(epochs * x, config.batch_size) for x in rows)
+        counts_held_out = self.counts_held_out
+        if counts_held_out is None and folder is not None and more != steps:
+            counts_held_out = processes.on_first(lambda: has_steps(folder, more), ConfigError)
+        if counts_held_out and more != steps:
+            warn(
+                f"{epochs=} stays {more} steps, because the workdir also counts the rows of "
+                f"data.validation_split; a new workdir gets {steps} steps"
+            )
+        counted = rows.given if counts_held_out else rows.trained
+        return steps_for(epochs, counted, config.batch_size, config.restore)
 
     def _named_graphs(self) -> tuple[Callable[[int], Any] | None, Sequence[Hashable] | None]:
         """Returns the topology function, if there is one, and the labels that name the nodes."""
