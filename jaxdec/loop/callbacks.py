@@ -10,7 +10,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 import numpy as np
 
 from jaxdec import errors
-from jaxdec.config.task import VALIDATION
+from jaxdec.config.metric_names import OF_TEST, on_test, on_validation
 
 
 class NodeReader(Protocol):
@@ -144,8 +144,8 @@ class EarlyStopping:
     It has no state of its own, so it works across a resume and can be shared by several runs.
 
     Attributes:
-      metric: The metric to watch. The default is the loss on the validation data if the run has
-        any, and otherwise "eval/loss".
+      metric: The metric to watch, by default "eval/loss". Such a name means the validation data if
+        the run has any, and otherwise the test set. "eval/test/loss" always means the test set.
       patience: The run stops after this many evaluations in a row without improvement.
       min_delta: The smallest change that counts as an improvement.
       mode: Whether lower ("min") or higher ("max") is better. It can be omitted for a metric whose
@@ -174,7 +174,7 @@ class EarlyStopping:
             raise errors.ConfigError(f"{self} needs patience >= 1 and min_delta >= 0")
 
     def __call__(self, progress: Progress) -> None:
-        metric = watched(self.metric, progress.history)
+        metric = _watched_in(progress, self.metric)
         # A kept model that was scored again may still have statistics of an earlier recalibration.
         after = progress.outdated_until if metric.startswith("eval/") else -1
         count = _since_best(progress, metric, self.mode, self.min_delta, after)
@@ -189,7 +189,7 @@ class KeepBest:
     `EarlyStopping` has an example.
 
     Attributes:
-      metric: The metric to watch, with the same default as in `EarlyStopping`.
+      metric: The metric to watch, as in `EarlyStopping`.
       mode: Whether lower ("min") or higher ("max") is better, as in `EarlyStopping`.
     """
 
@@ -200,7 +200,7 @@ class KeepBest:
         _sign(self.metric, self.mode)
 
     def __call__(self, progress: Progress) -> None:
-        if _since_best(progress, watched(self.metric, progress.history), self.mode) == 0:
+        if _since_best(progress, _watched_in(progress, self.metric), self.mode) == 0:
             progress.keep_model()
 
 
@@ -210,13 +210,32 @@ def is_built_in(callback: Callback) -> bool:
 
 
 def watched(metric: str | None, recorded: Collection[str]) -> str:
-    """Returns `metric`, or else the default among the `recorded` metrics.
+    """Returns the name among the `recorded` metrics that a callback's `metric` stands for.
 
-    >>> watched(None, ["eval/loss", "eval/validation/loss"]), watched(None, ["eval/loss"])
-    ('eval/validation/loss', 'eval/loss')
+    >>> both = ["eval/loss", "eval/validation/loss"]
+    >>> watched("eval/loss", both), watched("eval/test/loss", both), watched(None, ["eval/loss"])
+    ('eval/validation/loss', 'eval/loss', 'eval/loss')
     """
-    losses = (x for x in recorded if x.startswith(f"eval/{VALIDATION}/") and x.endswith("/loss"))
-    return min(losses, default="eval/loss") if metric is None else metric
+    metric = "eval/loss" if metric is None else metric
+    return on_validation(metric, recorded) or on_test(metric, recorded)
+
+
+def _watched_in(progress: Progress, metric: str | None) -> str:
+    """Like `watched`. It refuses a metric that the test set has, but the validation data lacks."""
+    name = watched(metric, progress.history)
+    is_of_default_set = name.startswith("eval/") and name.count("/") == 1
+    is_own = name in progress._reserved  # Otherwise a callback has logged it.
+    if (
+        name == metric
+        and is_of_default_set
+        and is_own
+        and on_validation("eval/loss", progress.history)
+    ):
+        raise errors.ConfigError(
+            f"a callback watches {metric=}, which the validation data lacks; watch another metric, "
+            f"or {OF_TEST + name.removeprefix('eval/')!r} to let the test set decide"
+        )
+    return name
 
 
 def _sign(metric: str | None, mode: Mode | None) -> int:

@@ -10,11 +10,11 @@ import numpy as np
 from etils import epy
 
 from jaxdec import errors, storage
-from jaxdec.config.task import VALIDATION
+from jaxdec.config.metric_names import OF_VALIDATION, on_test
 from jaxdec.loop.results.result import Result
-from jaxdec.studies import conditions, criteria, quantities, tables, tuning
+from jaxdec.studies import conditions, criteria, kept_models, quantities, tables, tuning
 from jaxdec.studies.layout import TableLayout
-from jaxdec.studies.outcome import BYTES, RATE, SECONDS, Outcome, mean_and_error, usable
+from jaxdec.studies.outcome import BEST, BYTES, LAST, RATE, SECONDS, Outcome, mean_and_error, usable
 from jaxdec.workdir.estimates import ESTIMATE
 
 with epy.lazy_imports():  # They take a second, and only plots and tables need them.
@@ -44,8 +44,8 @@ class Comparison:
         outcomes: Mapping[str, Sequence[Outcome]],
         results: Mapping[str, list[Result | None]] | None = None,
     ):
-        self.runs = dict(outcomes)
-        self.rows = {k: x for each in outcomes.items() for k, x in tuning.rows(*each).items()}
+        self.runs = {label: kept_models.select(runs) for label, runs in outcomes.items()}
+        self.rows = {k: x for each in self.runs.items() for k, x in tuning.rows(*each).items()}
         self.results = dict(results or {})
         self.outcomes = {name: row.runs for name, row in self.rows.items()}
         self.tuning = {
@@ -61,6 +61,9 @@ class Comparison:
         For each metric NAME, the key "NAME" holds the mean of its final value over seeds, and
         "NAME_sem" holds the standard error. "seeds" is the number of runs that were averaged.
         "diverged" is the number of the variant's runs that diverged.
+
+        With `KeepBest`, "NAME" belongs to the kept models if validation data chose them, and
+        otherwise to the last ones. "best/NAME" and "last/NAME" always belong to one of them.
         """
         found, layout = [], TableLayout(self.rows)
         for name, row in self.rows.items():
@@ -70,7 +73,7 @@ class Comparison:
             line |= {"learning_rate": None if row.has_only_diverged else row.settings.get(RATE)}
             line |= {conditions.short(field): value for field, value in row.best.items()}
             line |= {"seeds": len(runs), "diverged": sum(bool(x.diverged) for x in row.runs)}
-            for metric in (*self._columns, BYTES):
+            for metric in (*self._columns, BYTES, *self._of_both_models):
                 mean, error = mean_and_error([each.final(metric) for each in runs] or [math.nan])
                 line |= {metric: float(mean), f"{metric}_sem": float(error)}
             found.append(line)
@@ -188,12 +191,15 @@ class Comparison:
             *quantities.scores(self.rows, y, self._title(y), sign),
         ]
         others = [name for name in self._columns if name != y and not name.endswith(ESTIMATE)]
+        if self._uses_kept and y in self._scores:
+            others.insert(0, LAST + y)
         for metric in others if has_all_metrics else ():
             shown.append(quantities.scores(self.rows, metric, self._title(metric), None)[0])
         if reach is not None:
             for link, axis in self._axes(x, **time)[0].items():
                 shown.append(quantities.costs(self.rows, y, reach, _unit(x, link), axis))
-        return quantities.table(self.rows, shown, is_validation=self._is_validation)
+        notes = kept_models.footer(self._reported)
+        return quantities.table(self.rows, shown, notes, is_validation=self._is_validation)
 
     def _csv(self, x: str, **time: Any) -> str:
         names = {id(run): name for name, runs in self.outcomes.items() for run in runs}
@@ -210,6 +216,8 @@ class Comparison:
                 for step in steps:
                     at = {_unit(x, k): f(name, run, [step])[0] for k, f in axes.items() if has_x}
                     values = {k: each[step] for k, each in history.items() if step in each}
+                    if run.decisions.kept_step is not None:
+                        values["kept"] = step == run.decisions.kept_step
                     of_nodes |= (scores := _scores_of_nodes(run, step))
                     lines.append(line | {"step": step} | at | values | scores)
                 lines += [] if steps else [line]
@@ -241,7 +249,8 @@ class Comparison:
     def _y(self, y: str | None) -> str:
         if y is None:
             return next(iter(self._scores), "train/loss")
-        _check_choice("y", y, self._metrics or [y])
+        y = on_test(y, self._metrics) if not self._is_validation else y
+        _check_choice("y", y, [*self._metrics, *self._of_both_models] or [y])
         return y
 
     def _axes(
@@ -276,6 +285,25 @@ class Comparison:
         return seconds, label
 
     @property
+    def _reported(self) -> dict[str, list[Outcome]]:
+        """The runs that the table shows, by their labels."""
+        found: dict[str, list[Outcome]] = {}
+        for row in self.rows.values():
+            found.setdefault(row.label, []).extend(row.runs)
+        return found
+
+    @property
+    def _uses_kept(self) -> bool:
+        """Whether some row reports kept models."""
+        return any(run.uses_kept for runs in self.outcomes.values() for run in runs)
+
+    @property
+    def _of_both_models(self) -> list[str]:
+        """The names of the scores of the kept and the last models, if some run has kept one."""
+        steps = {run.decisions.kept_step for runs in self.outcomes.values() for run in runs}
+        return [x + name for x in (BEST, LAST) for name in self._scores] if steps - {None} else []
+
+    @property
     def _is_validation(self) -> bool:
         """Whether all reported runs were evaluated on a validation split."""
         return {run.is_validated for runs in self.outcomes.values() for run in runs} == {True}
@@ -299,7 +327,7 @@ class Comparison:
     def _scores(self) -> list[str]:
         """The names of the metrics to tabulate: all test metrics, or else the training loss."""
         tests = [name for name in self._metrics if name.startswith("eval/")]
-        tests.sort(key=lambda name: name.startswith(f"eval/{VALIDATION}/"))
+        tests.sort(key=lambda name: name.startswith(OF_VALIDATION))
         return tests or [name for name in self._metrics if name == "train/loss"]
 
     @property

@@ -3,6 +3,10 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
+from ml_collections import ConfigDict
+
+from jaxdec.algorithms import outer, table
+from jaxdec.config import factories
 from jaxdec.config.defaults import FIELDS
 from jaxdec.studies.outcome import RATE, SPLIT, Outcome
 
@@ -18,8 +22,24 @@ HYPERPARAMETERS = frozenset(
 
 
 def tunable(runs: Sequence[Outcome]) -> frozenset[str]:
-    """Returns the fields that validation data may choose for a label's runs."""
-    return HYPERPARAMETERS.union(*(run.tune for run in runs))
+    """Returns the fields that validation data may choose for a label's runs.
+
+    A registered method may mean anything by the name of an argument, except by its learning rate.
+    """
+    groups = tuple(f"{group}." for run in runs for group in run.registered)
+    own = {x for x in HYPERPARAMETERS if x.startswith(groups) and not x.endswith(".learning_rate")}
+    return (HYPERPARAMETERS - own).union(*(run.tune for run in runs))
+
+
+def registered_groups(fields: Mapping[str, Any] | ConfigDict) -> list[str]:
+    """Returns the groups in which a config, or its fields by dotted name, has a user's method.
+
+    >>> registered_groups({"algorithm.name": "mine", "outer.name": "nesterov"})
+    ['algorithm']
+    """
+    methods = {None, *table.BUILTIN, *factories.CUSTOM_ALGORITHMS}
+    known = {"algorithm": methods, "outer": {*methods, *outer.NAMES}}
+    return [group for group, names in known.items() if fields.get(f"{group}.name") not in names]
 
 
 def among(runs: Sequence[Outcome], tuned: Collection[str]) -> list[str]:

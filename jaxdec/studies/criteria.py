@@ -8,11 +8,11 @@ from ml_collections import ConfigDict
 
 from jaxdec import errors
 from jaxdec.config import factories, used_code
+from jaxdec.config.metric_names import OF_TEST, OF_VALIDATION, on_validation
 from jaxdec.config.task import VALIDATION
 from jaxdec.loop.curves import measure
-from jaxdec.studies.outcome import Outcome
+from jaxdec.studies.outcome import BEST, LAST, Outcome
 
-_PREFIX = f"eval/{VALIDATION}/"
 _GLOBAL = (*factories.ALL_REDUCING, "slowmo")  # They average over all nodes on any graph.
 
 
@@ -36,6 +36,9 @@ def title(metric: str, *, is_validation: bool) -> str:
     >>> title("eval/loss_node_mean", is_validation=False)
     'test loss of nodes'
     """
+    if metric.startswith((f"{LAST}eval/", f"{BEST}eval/")):
+        model, _, name = metric.partition("/")
+        return f"{model} {title(name, is_validation=is_validation)}"
     if metric.startswith("eval/") and metric.count("/") == 1:
         metric = metric.replace("eval", VALIDATION if is_validation else "test", 1)
     return re.sub("[/_]", " ", metric.removeprefix("eval/").replace("_node_mean", " of nodes"))
@@ -60,6 +63,15 @@ def parse(tune_on: object) -> Criterion:
     )
 
 
+def check(tune_on: object) -> None:
+    """Raises a `ConfigError` unless a study may be tuned on `tune_on`."""
+    if (metric := parse(tune_on).metric).startswith(OF_TEST):
+        raise errors.ConfigError(
+            f"{tune_on=} would let the test set choose; use "
+            f"'eval/{metric.removeprefix(OF_TEST)}', which means the validation data"
+        )
+
+
 def have_validation(runs: Sequence[Outcome]) -> bool:
     """Returns whether some of the runs were evaluated on validation data."""
     return any(run.only_tunes or _validation_loss(run) for run in runs)
@@ -81,23 +93,25 @@ def of_validation(runs: Sequence[Outcome]) -> Criterion:
 
 
 def _validation_loss(run: Outcome) -> str | None:
-    names = (x for x in run.metrics if x.startswith(_PREFIX) and x.endswith("/loss"))
-    return min(names, default=None)
+    return on_validation("eval/loss", run.metrics)
 
 
 def _recorded(run: Outcome, metric: str) -> str:
     """Returns the name under which a run has the metric on its validation data."""
-    names = {name: name for name in sorted(run.metrics) if not name.endswith("_nodes")}
+    names = [name for name in sorted(run.metrics) if not name.endswith("_nodes")]
     if not run.is_validated:  # The other evaluations are those of the test data.
-        validated = {x: x for x in names if x.startswith(_PREFIX)}
-        names = {x: x for x in names if not x.startswith("eval/") or x in run.logged}
-        names |= {x.replace(_PREFIX, "eval/", 1): x for x in validated} | validated
+        if found := on_validation(metric, names):
+            return found
+        validated = [
+            x.replace(OF_VALIDATION, "eval/", 1) for x in names if x.startswith(OF_VALIDATION)
+        ]
+        names = [x for x in names if not x.startswith("eval/") or x in run.logged] + validated
     if metric not in names:
         raise errors.ConfigError(
             f"tune_on={run.tune_on!r} names no metric of the validation runs; "
-            + errors.suggestion(metric, list(names))
+            + errors.suggestion(metric, names)
         )
-    return names[metric]
+    return metric
 
 
 def _is_personal(run: Outcome) -> bool:

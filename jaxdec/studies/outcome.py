@@ -8,11 +8,13 @@ import numpy as np
 from ml_collections import ConfigDict
 
 from jaxdec.errors import ConfigError
-from jaxdec.loop.reporting.metrics import comparable, history_of, with_nan
+from jaxdec.loop.reporting.decisions import Decisions
+from jaxdec.loop.reporting.metrics import BEST_SCORES, RESTORED, comparable, history_of, with_nan
 
 BYTES = "bytes_sent_per_node"
 SECONDS = "virtual_seconds"
 TRAINING_LOSS = "train/mean_model_loss"
+LAST, BEST = "last/", "best/"  # Before a metric, they name the last model and the kept one.
 RATE, SPLIT = "algorithm.learning_rate", "data.validation_split"
 
 
@@ -31,6 +33,10 @@ class Outcome:
       logged: The names of the metrics that callbacks have logged.
       tune: The fields that are tuned besides the usual hyperparameters.
       tune_on: The criterion of the tuning, if the user has chosen one.
+      registered: The config groups, such as "algorithm", that name a method of the user's.
+      decisions: What `KeepBest` and `EarlyStopping` have done.
+      restored_step: The last step of the history that callbacks have not seen. See `RESTORED`.
+      uses_kept: Whether `final` gives the scores of the kept model.
     """
 
     config: ConfigDict
@@ -43,6 +49,10 @@ class Outcome:
     logged: Collection[str] = ()
     tune: Collection[str] = ()
     tune_on: str | None = None
+    registered: Collection[str] = ()
+    decisions: Decisions = dataclasses.field(default_factory=Decisions)
+    restored_step: int = 0
+    uses_kept: bool = False
 
     @property
     def seed(self) -> int:
@@ -126,11 +136,26 @@ class Outcome:
         return np.nan if is_cut else step
 
     def final(self, metric: str) -> float:
-        """Returns the last value of a metric, or NaN if it was never recorded.
+        """Returns the value of a metric that a table reports, or NaN if it was never recorded.
 
-        The summary comes first, because a crash or a copy may have cut off the history.
+        The prefixes `LAST` and `BEST` select a model. Costs are always those of the whole run.
         """
-        if metric in self.summary:
+        if metric not in self.history and metric.startswith((LAST, BEST)):
+            name = metric.partition("/")[2]
+            return self._last(name) if metric.startswith(LAST) else self._kept(name)
+        is_score = metric.startswith(("eval/", "consensus_distance")) or metric in self.logged
+        is_kept = self.uses_kept and is_score and self.summary
+        return self._kept(metric) if is_kept else self._last(metric)
+
+    def _kept(self, metric: str) -> float:
+        if (step := self.decisions.kept_step) == self.steps:
+            return self._last(metric)
+        if metric in (scores := with_nan(self.summary.get(BEST_SCORES, {}))):
+            return scores[metric]
+        return np.nan if step is None else self.history.get(metric, {}).get(step, np.nan)
+
+    def _last(self, metric: str) -> float:
+        if metric in self.summary:  # A crash or a copy may have cut off the history.
             return with_nan(self.summary)[metric]
         values = self.history.get(metric)
         return values[max(values)] if values else np.nan
@@ -139,6 +164,11 @@ class Outcome:
 def comparable_history(records: Sequence[dict[str, Any]]) -> dict[str, dict[int, Any]]:
     """Returns `Outcome.history` for a log, without the scores from before a change of scoring."""
     return history_of(map(comparable, records))
+
+
+def restored_step(records: Sequence[dict[str, Any]]) -> int:
+    """Returns `Outcome.restored_step` for a log."""
+    return max((each["step"] for each in records if RESTORED in each), default=0)
 
 
 def usable(outcomes: Sequence[Outcome]) -> list[Outcome]:

@@ -132,14 +132,20 @@ def costs(rows: Rows, y: str, reach: float | str, unit: str, axis: Axis) -> Quan
     return Quantity(f"{unit} to {str(reach).lstrip('<>=')}", tables.estimates(found) | misses)
 
 
-def table(rows: Rows, quantities: Sequence[Quantity], *, is_validation: bool) -> tables.Table:
-    """Returns the table of `quantities` that are not empty, with the traffic, seeds and notes."""
+def table(
+    rows: Rows, quantities: Sequence[Quantity], remarks: Sequence[str], *, is_validation: bool
+) -> tables.Table:
+    """Returns the table of `quantities` that are not empty, with the traffic, seeds and notes.
+
+    `remarks` are further sentences for its footer.
+    """
     runs = {name: usable(row.runs) for name, row in rows.items()}
     sent = Quantity("sent per node", {name: _sent(own) for name, own in runs.items()})
     seeds = Quantity("seeds", {name: str(len(own)) for name, own in runs.items()})
     notes = Quantity("note", {name: _note(row, is_validation) for name, row in rows.items()})
     footer = ["Mean ± standard error."] * any(len(own) > 1 for own in runs.values())
     footer += dict.fromkeys(row.how for row in rows.values() if row.how)
+    footer += remarks
     footer += ["† Edge of the grid."] * any(row.edges for row in rows.values())
     shown = [x for x in (*quantities, sent, seeds, notes) if any(x.texts.values())]
     if (layout := TableLayout(rows)).fields:

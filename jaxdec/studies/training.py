@@ -18,16 +18,17 @@ from jaxdec.data.sources import EachNode
 from jaxdec.distributed import engine_table, script
 from jaxdec.errors import ConfigError, warn
 from jaxdec.loop.results.result import Result
+from jaxdec.migration import epochs
 from jaxdec.run.memo import Memo
 from jaxdec.run.optimizer.own_optimizer import Optimizer
-from jaxdec.studies import criteria, extension, trials, tuning, workdirs
+from jaxdec.studies import criteria, extension, kept_models, trials, tuning, workdirs
 from jaxdec.studies.comparison import Comparison
 from jaxdec.studies.conditions import CONDITION
 from jaxdec.studies.merging import merge_arguments
 from jaxdec.studies.outcome import RATE, SPLIT, Outcome
 from jaxdec.studies.variants import Variant, replayable
 from jaxdec.trainer import arguments
-from jaxdec.workdir.workdir import has_begun, has_ended
+from jaxdec.workdir.workdir import has_begun, has_ended, read_or_empty
 from jaxdec.xla.calls import meshless
 
 
@@ -67,6 +68,7 @@ def compare(
       test: The test data, as for `fit`.
       validation: The data whose final loss selects each variant's learning rate. Without it, the
         mean model's final loss on a sample of the training data does. The test data never does.
+        If `KeepBest` watches this data, the kept models are compared in place of the last ones.
       optimizer: The optimizer, as for `fit`. With `learning_rates`, pass an algorithm's name or a
         function that builds the optimizer. The function takes either `(rate)`, as `optax.adamw`
         does, or `(gossip, rate)`, where `gossip` is the `Gossip` that averages with neighbours.
@@ -112,6 +114,7 @@ def compare(
     shared = replayable(dict(model=model, loss=loss, train=train, test=test, validation=validation))
     shared |= dict(optimizer=optimizer, learning_rates=learning_rates, **options)
     root = None if workdir is None else storage.path(workdir, "workdir")
+    counts_held_out = root is not None and epochs.of_study(read_or_empty(root / workdirs.INDEX))
 
     # Check every variant first, so that a mistake in the last one does not appear hours later.
     families: dict[str, trials.TrialFamily] = {}
@@ -126,7 +129,7 @@ def compare(
             name = label if condition is None else f"{label}, {condition}"
             path = functools.partial(workdirs.run_path, str(label), condition=condition)
             with _naming(name, root), silenced(not verbose or bool(families)):
-                variant = Variant(base, own)
+                variant = Variant(base, own, counts_held_out=counts_held_out)
                 grid = list(itertools.product(variant.rates, seeds))
                 paths = {(rate, seed): path(seed, rate) for rate, seed in grid}
                 restores = dict.fromkeys(paths.values(), variant.restore)
@@ -158,7 +161,7 @@ def compare(
         if root is not None and is_first:
             with storage.as_checkpoint_error(f"creating {root}"):
                 root.mkdir(parents=True, exist_ok=True)
-            workdirs.write_index(root, list(entries.values()))
+            workdirs.write_index(root, list(entries.values()), **{epochs.KEY: counts_held_out})
 
     write_index()
     labels = {str(label): label for label in variants}
@@ -197,7 +200,7 @@ def _criterion(tune_on: str | None, variant: Variant, split: float | None) -> wo
     """Returns what a variant's entries say about its tuning."""
     if tune_on is None or len(variant.rates) == 1:
         return {}
-    criteria.parse(tune_on)
+    criteria.check(tune_on)
     if split is None and not variant.has_validation:
         raise ConfigError(f"{tune_on=} needs validation data; pass the argument validation")
     return {"tune_on": tune_on}
@@ -261,10 +264,11 @@ def _family(
 
 def _reported_results(label: str, tried: Sequence[trials.Trial]) -> dict[str, list[Result | None]]:
     """Returns the results of a variant's rows, and frees the models of its other rates."""
-    results = {id(trial.outcome): trial.result for trial in tried}
+    outcomes = kept_models.select([trial.outcome for trial in tried])
+    results = {id(run): trial.result for run, trial in zip(outcomes, tried, strict=True)}
     for trial in tried:
         trial.result = None
-    rows = tuning.rows(label, [trial.outcome for trial in tried])
+    rows = tuning.rows(label, outcomes)
     for name, row in rows.items():
         if errors := [run.diverged for run in row.runs if run.diverged]:
             warn(f"variant {name!r} diverged: {errors[0]}")

@@ -18,6 +18,7 @@ from jaxdec.console import ProgressBar, silenced
 from jaxdec.errors import CheckpointError, ConfigError, TrainingDivergedError
 from jaxdec.loop import batched, idle_devices, lifecycle, lockstep, memory_check, messages
 from jaxdec.loop.device_data import DeviceData
+from jaxdec.loop.reporting import decisions
 from jaxdec.loop.reporting.metrics import logged_by_callbacks, with_nan
 from jaxdec.loop.results import collect
 from jaxdec.loop.results.result import Result
@@ -31,7 +32,7 @@ from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.program import Program, weight_bytes
 from jaxdec.run.run import Run
 from jaxdec.studies import training_loss
-from jaxdec.studies.outcome import Outcome, comparable_history
+from jaxdec.studies.outcome import Outcome, comparable_history, restored_step
 from jaxdec.trainer import trainer
 from jaxdec.trainer.experiment import Experiment
 from jaxdec.workdir import lock, workdir
@@ -112,7 +113,25 @@ class Trial:
         summary = with_nan(ending.summary) | self._training_loss(ending)
         logged = set(logged_by_callbacks(ending.records))
         history, sent = comparable_history(ending.records), messages.describe(run)
-        self.outcome = Outcome(run.config, history, summary, messages=sent, logged=logged)
+        self.outcome = Outcome(
+            run.config,
+            history,
+            summary,
+            messages=sent,
+            logged=logged,
+            decisions=self._decisions(ending, history),
+            restored_step=restored_step(ending.records),
+        )
+
+    def _decisions(self, store: Store, recorded: Collection[str]) -> decisions.Decisions:
+        def find() -> decisions.Decisions:
+            if self.folder is None:
+                return decisions.of_callbacks(store.run.task.callbacks, recorded, store.kept)
+            return decisions.read(self.folder)
+
+        if not store.run.task.callbacks:
+            return decisions.Decisions()
+        return decisions.Decisions(*store.run.processes.on_first(find, CheckpointError))
 
     def _training_loss(self, store: Store) -> dict[str, float]:
         run = store.run

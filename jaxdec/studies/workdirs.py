@@ -17,11 +17,12 @@ from jaxdec.identity import record
 from jaxdec.identity import saved as fingerprint
 from jaxdec.identity.record import Identity
 from jaxdec.loop import messages
+from jaxdec.loop.reporting import decisions
 from jaxdec.loop.reporting.metrics import logged_by_callbacks, read_records
 from jaxdec.migration import corrections
 from jaxdec.migration import sweeps as migration
 from jaxdec.studies import conditions, edits, rows, training_loss
-from jaxdec.studies.outcome import SPLIT, Outcome, comparable_history
+from jaxdec.studies.outcome import SPLIT, Outcome, comparable_history, restored_step
 from jaxdec.studies.sweep_workdirs import actual
 from jaxdec.workdir import workdir
 
@@ -101,6 +102,7 @@ def as_listed(entry: Entry, run: Outcome | None = None) -> Outcome:
         only_tunes=SPLIT in entry["settings"],
         tune=entry.get("tune", ()),
         tune_on=entry.get("tune_on"),
+        registered=conditions.registered_groups(entry.get("config") or run.config),
     )
 
 
@@ -263,6 +265,8 @@ def read_run(folder: storage.Path) -> Outcome:
         error.decode() if error else None,
         messages=_read_json(folder / messages.FILE),
         logged=set(logged_by_callbacks(records)),
+        decisions=decisions.read(folder) if summary else decisions.Decisions(),
+        restored_step=restored_step(records),
     )
 
 

@@ -36,7 +36,7 @@ def split(added: Overrides, config: ConfigDict) -> tuple[Entry, Overrides]:
     if LABEL in options:
         options[LABEL] = str(options[LABEL])
     if TUNE_ON in options:
-        criteria.parse(options[TUNE_ON])
+        criteria.check(options[TUNE_ON])
     tune = options.get(TUNE, ())
     if not isinstance(tune, tuple | list) or not all(isinstance(x, str) for x in tune):
         raise ConfigError(f"{tune=} must be a tuple of fields, such as ('algorithm.beta',)")

@@ -21,6 +21,7 @@ from jaxdec.identity.processes import check_same_checkpoint
 from jaxdec.loop import rescoring
 from jaxdec.loop.callbacks import Callback
 from jaxdec.loop.lifecycle import console_for
+from jaxdec.loop.reporting import decisions
 from jaxdec.loop.reporting.metrics import summary_table
 from jaxdec.loop.results.collect import collect_result
 from jaxdec.loop.results.result import Result
@@ -222,6 +223,8 @@ def fit(
         ):
             run = _built(experiment, processes, folder)
             result = engines.train(run, folder).result()
+        if folder is not None and run.task.callbacks:
+            decisions.warn_if_outdated(folder, run.task.callbacks, result.history)
         del run
         release_memory()
     return result

@@ -4,6 +4,7 @@ A run that resumes repeats the steps since its checkpoint, possibly with other r
 finished, it therefore also keeps the models that were best at its checkpoints, named by step.
 """
 
+import io
 import math
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -17,6 +18,8 @@ from jaxdec.storage import as_checkpoint_error, retried
 from jaxdec.workdir.workdir import read_if_exists
 
 FILE = "best.msgpack"
+# Flax sorts the keys, so the file ends with this key and its integer, within this many bytes.
+_STEP, _ENDING = b"\xa4step", 14
 
 
 class Best(NamedTuple):
@@ -49,6 +52,25 @@ def read(folder: storage.Path, until: float = math.inf) -> Best | None:
     step = _latest(_steps(folder), until)
     found = _read(folder / FILE), None if step is None else _read(_path(folder, step))
     return max((x for x in found if x and x.step <= until), key=lambda x: x.step, default=None)
+
+
+def final_step(folder: storage.Path) -> int | None:
+    """Returns the step of the model that a finished run has kept, without reading its arrays."""
+    path = folder / FILE
+
+    def ending() -> bytes | None:
+        if not storage.strict(path).exists():
+            return None
+        with path.open("rb") as file:
+            file.seek(max(0, file.seek(0, io.SEEK_END) - _ENDING))
+            return file.read()
+
+    if (content := retried(f"reading {path}", ending)) is None:
+        return None
+    try:
+        return int(serialization.msgpack_restore(content.rpartition(_STEP)[2]))
+    except (TypeError, ValueError) as error:
+        raise CheckpointError(f"{path} is damaged ({error}); remove it") from error
 
 
 def rewind(folder: storage.Path, step: int) -> int | None:

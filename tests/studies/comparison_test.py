@@ -9,8 +9,8 @@ import scipy.stats
 
 import jaxdec
 from jaxdec.errors import ConfigError
-from jaxdec.studies import tuning
-from jaxdec.studies.outcome import RATE, TRAINING_LOSS
+from jaxdec.studies import tuning, workdirs
+from jaxdec.studies.outcome import RATE, SPLIT, TRAINING_LOSS
 from tests.support import runs
 from tests.support.outcomes import run
 
@@ -39,6 +39,21 @@ def test_without_validation_only_the_rate_is_tuned_and_never_by_test_or_logged_l
     rows = tuning.rows("a", grid(TRAINING_LOSS))
     assert {k: x.best for k, x in rows.items()} == {"a, beta=0": {RATE: 2}, "a, beta=5": {RATE: 2}}
     assert [x.how for x in tuning.rows("a", grid("train/loss")).values()] == [tuning.UNTUNED] * 4
+
+
+def test_the_arguments_of_a_registered_method_are_tuned_only_on_request():
+    def rows(name, **options):
+        settings = [{RATE: x, "algorithm.eps": y, SPLIT: 0.1} for x in (1, 2) for y in (1, 2)]
+        entry = {"config": {"algorithm.name": name}, **options}
+        tried = [
+            workdirs.as_listed(entry | {"settings": x}, run(9, x[RATE] + x["algorithm.eps"]))
+            for x in settings
+        ]
+        return {name: row.best for name, row in tuning.rows("a", tried).items()}
+
+    assert rows("private") == {"a, eps=1": {RATE: 1}, "a, eps=2": {RATE: 1}}
+    both = {"a": {RATE: 1, "algorithm.eps": 1}}
+    assert rows("private", tune=["algorithm.eps"]) == rows("decentralized_adamw") == both
 
 
 def test_differences_are_paired_by_seed_and_a_miss_is_not_averaged_away():
