@@ -27,6 +27,7 @@ type Path = pathlib.Path | epath.Path
 type PathLike = str | os.PathLike[str]
 
 UPLOAD_SECONDS = 30.0
+USUAL_MODE = 0o666  # That of a new file, before the umask.
 # One slash is enough, because pathlib turns "gs://bucket" into "gs:/bucket".
 _URL = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):/+(.*)", re.DOTALL)
 # TensorStore turns a backslash into a slash, and rejects "*.__lock" and bytes that are not UTF-8.
@@ -218,10 +219,10 @@ def check_may_write(target: Path, *, waits: bool = True) -> None:
             guard(waits)
 
 
-def write_atomically(target: Path, content: bytes, *, is_private: bool = False) -> None:
+def write_atomically(target: Path, content: bytes, *, mode: int = USUAL_MODE) -> None:
     """Writes a file so that readers see either all of it or its previous version.
 
-    With `is_private`, only its owner can read a local file.
+    A local file gets `mode`, as far as the umask allows.
     """
     check_may_write(target)
     if is_remote(target):  # An upload is atomic already.
@@ -230,9 +231,9 @@ def write_atomically(target: Path, content: bytes, *, is_private: bool = False) 
         return
     partial = target.with_suffix(".partial")
     try:
-        if is_private:
+        if mode != USUAL_MODE:
             partial.unlink(missing_ok=True)
-            pathlib.Path(partial).touch(0o600)
+            pathlib.Path(partial).touch(mode)
         with partial.open("wb") as file:
             file.write(content)
             file.flush()
@@ -374,7 +375,7 @@ def read_if_exists(path: Path) -> bytes | None:
     return retried(f"reading {path}", read)
 
 
-def write_whole(path: Path, text: str, *, is_private: bool = False) -> None:
+def write_whole(path: Path, text: str, *, mode: int = USUAL_MODE) -> None:
     """Like `write_atomically`, for text. It raises `CheckpointError` if that fails."""
     with as_checkpoint_error(f"writing {path}"):
-        write_atomically(path, text.encode(), is_private=is_private)
+        write_atomically(path, text.encode(), mode=mode)

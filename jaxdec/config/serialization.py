@@ -73,6 +73,14 @@ def to_json(config: ConfigDict) -> Fields:
     return fields | _NOT_SAVED | {RECORD: record | {"files": digests(fields)}}
 
 
+def without_source(config: ConfigDict) -> Fields:
+    """Returns a config's fields for a dashboard, with only the name and the digest of its file."""
+    fields = json.loads(config.to_json())
+    file, source = fields["task"]["file"], fields["task"]["source"]
+    digest = source and hashlib.sha256(source.encode()).hexdigest()
+    return fields | {"task": {"file": file and os.path.basename(file), "sha256": digest}}
+
+
 def _as_json(config: ConfigDict) -> Fields:
     """Returns a config's fields as JSON values, with the graph that it selects."""
     return json.loads(factories.with_graph(config).to_json())

@@ -17,7 +17,7 @@ from ml_collections import ConfigDict
 from jaxdec import copied_code, storage, topology
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import table
-from jaxdec.config import own_imports, syntax, trust
+from jaxdec.config import own_imports, permissions, syntax, trust
 from jaxdec.data import Dataset, Examples, synthetic
 from jaxdec.data.sources import EachNode
 from jaxdec.errors import ConfigError
@@ -277,9 +277,10 @@ def absolute(path: str) -> str:
 
 def read(path: str) -> str:
     """Reads a Python file in the encoding that it declares, or in a sweep's job its copy."""
-    if (copied := copied_code.sources.get(absolute(path))) is not None:
-        return copied
-    return importlib.util.decode_source(pathlib.Path(path).expanduser().read_bytes())
+    if (source := copied_code.sources.get(absolute(path))) is None:
+        source = importlib.util.decode_source(pathlib.Path(path).expanduser().read_bytes())
+    permissions.originals[source] = absolute(path)
+    return source
 
 
 def execute(path: str, source: str, name: str | None = None) -> types.ModuleType:

@@ -1,6 +1,7 @@
 """Says what a run trains."""
 
 import functools
+import json
 from collections.abc import Iterator
 
 from ml_collections import ConfigDict
@@ -8,7 +9,7 @@ from rich.filesize import decimal
 
 from jaxdec import algorithms
 from jaxdec import topology as topologies
-from jaxdec.config import task
+from jaxdec.config import serialization, task
 from jaxdec.config.factories import ALL_REDUCING, graph_name
 from jaxdec.config.settings import Settings
 from jaxdec.data.parallel_text.translation import PairsDataset
@@ -57,7 +58,9 @@ def traffic(run: Run) -> str:
 
 def tell(log: RunLog, settings: Settings, step: int) -> None:
     """Gives a log the config of a run that starts at `step`, and its learning rate."""
-    log.text(step, "config", lambda: settings.config.to_json(indent=2))
+    log.text(
+        step, "config", lambda: json.dumps(serialization.without_source(settings.config), indent=2)
+    )
     log.learning_rate = functools.partial(learning_rate.rate_at_step, settings)
 
 

@@ -19,7 +19,7 @@ from ml_collections import ConfigDict
 from rich.progress import track
 
 from jaxdec import storage
-from jaxdec.config import trust
+from jaxdec.config import permissions, trust
 from jaxdec.console import screen, silenced
 from jaxdec.distributed import gpu_memory, signals
 from jaxdec.errors import ConfigError, DeviceMemoryError, TrainingInterruptedError
@@ -97,7 +97,7 @@ def train(
     batches = [cloudpickle.dumps(alike) for alike in _grouped(requests, most)]
     # The workers stop when `running` is closed, which a kill of this process does too.
     until_closed, running = context.Pipe(duplex=False)
-    arguments = jobs, shares, trust.granted, lock.seen, until_closed
+    arguments = jobs, shares, trust.granted, permissions.originals, lock.seen, until_closed
     with (
         signals.with_handler(signal.SIGTERM, lambda *_: running.close()),
         ProcessPoolExecutor(jobs, context, _start_job, arguments) as pool,
@@ -127,11 +127,17 @@ def _stop_after(pipe: Connection) -> None:
 
 
 def _start_job(
-    jobs: int, shares: Any, trusted: set[str], leases: Any, until_closed: Connection
+    jobs: int,
+    shares: Any,
+    trusted: set[str],
+    originals: dict[str, str],
+    leases: Any,
+    until_closed: Connection,
 ) -> None:
     gpu_memory.divide(jobs)
     threading.Thread(target=_stop_after, args=[until_closed], daemon=True).start()
     trust.granted.update(trusted)  # The home folder may not be writable.
+    permissions.originals.update(originals)
     lock.seen.update(leases)
     if cores := shares.get():
         os.sched_setaffinity(0, cores)

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from ml_collections import ConfigDict
 
 from jaxdec import copied_code, storage
-from jaxdec.config import task
+from jaxdec.config import permissions, task
 from jaxdec.config.user_modules import loaded_modules
 from jaxdec.errors import ConfigError
 from jaxdec.identity import own_modules
@@ -36,7 +36,7 @@ def save(
     with storage.as_checkpoint_error(f"creating {folder / 'code'}"):
         (folder / "code").mkdir(exist_ok=True)
     path = folder / "code" / f"{_hash(text.encode())}.json"
-    storage.write_whole(path, text, is_private=True)
+    storage.write_whole(path, text, mode=permissions.PRIVATE)
     return path
 
 

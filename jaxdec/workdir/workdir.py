@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import platform
 import shlex
 from collections.abc import Callable, Iterable, Iterator
@@ -11,7 +12,7 @@ from flax.traverse_util import unflatten_dict
 from ml_collections import ConfigDict
 
 from jaxdec import storage
-from jaxdec.config import elastic, serialization, task, used_code
+from jaxdec.config import elastic, permissions, serialization, task, used_code
 from jaxdec.config.factories import ALL_REDUCING, differences
 from jaxdec.config.saved_fields import by_dotted_name
 from jaxdec.errors import ConfigError, print_warning
@@ -71,7 +72,8 @@ def create(workdir: storage.Path, config: ConfigDict) -> None:
     if not check(workdir, config):
         text = json.dumps(serialization.to_json(config), indent=2) + "\n"
         with as_unusable(workdir):
-            storage.write_atomically(workdir / "config.json", text.encode())
+            mode = permissions.for_source(config.task.source, path := workdir / "config.json")
+            storage.write_atomically(path, text.encode(), mode=mode)
 
 
 def check(workdir: storage.Path, config: ConfigDict, *, may_edit: bool = False) -> bool:
@@ -204,7 +206,7 @@ def _warn_of_changes(workdir: storage.Path, config: ConfigDict) -> None:
 
 def record_size(workdir: storage.Path, config: ConfigDict) -> None:
     """Updates config.json when a run resumes with another number of nodes or other settings."""
-    stored = _json(workdir / "config.json")
+    stored = _json(path := workdir / "config.json")
     theirs = by_dotted_name(serialization.read(stored))
     ours = by_dotted_name(serialization.fields_of(config))
     changes = {name: ours[name] for name in _RECORDED if ours[name] != theirs[name]}
@@ -212,7 +214,8 @@ def record_size(workdir: storage.Path, config: ConfigDict) -> None:
         changes |= {name: ours[name] for name in ("nodes", "batch_size")}
         stored["elastic"] = True
     if changes:
-        write_json(workdir / "config.json", serialization.with_changes(stored, changes))
+        mode = permissions.for_copy(path, path)
+        write_json(path, serialization.with_changes(stored, changes), mode=mode)
 
 
 def has_other_source(workdir: storage.Path, config: ConfigDict) -> bool:
@@ -225,8 +228,9 @@ def has_other_source(workdir: storage.Path, config: ConfigDict) -> bool:
 def record_source(workdir: storage.Path, config: ConfigDict) -> None:
     """Updates config.json when a run is scored with an edited config file."""
     if has_other_source(workdir, config):
-        stored, source = _json(workdir / "config.json"), {"task.source": config.task.source}
-        write_json(workdir / "config.json", serialization.with_changes(stored, source))
+        path, source = workdir / "config.json", config.task.source
+        content = serialization.with_changes(_json(path), {"task.source": source})
+        write_json(path, content, mode=permissions.for_source(source, path))
 
 
 def split_path(path: storage.Path) -> tuple[storage.Path, int | None]:
@@ -317,7 +321,11 @@ def read_config(folder: storage.Path, named: str) -> dict[str, Any]:
 
 def saved_config(folder: storage.Path, named: str) -> ConfigDict:
     """Like `read_config`, but returns a config from which the run can be built again."""
-    return _parsed(folder, named, serialization.to_config)
+    config = _parsed(folder, named, serialization.to_config)
+    if config.task.source is not None:
+        original = os.fspath(storage.absolute(folder / "config.json"))
+        permissions.originals.setdefault(config.task.source, original)
+    return config
 
 
 def _parsed[T](folder: storage.Path, named: str, parse: Callable[..., T]) -> T:
@@ -357,6 +365,8 @@ def _shape_of(config: dict[str, Any]) -> dict[str, Any]:
     return {"model": _comparable_fields(config)["model"], "algorithm": algorithm}
 
 
-def write_json(path: storage.Path, content: dict[str, Any]) -> None:
+def write_json(
+    path: storage.Path, content: dict[str, Any], *, mode: int = storage.USUAL_MODE
+) -> None:
     """Writes a JSON file atomically."""
-    write_whole(path, json.dumps(content, indent=2) + "\n")
+    write_whole(path, json.dumps(content, indent=2) + "\n", mode=mode)

@@ -18,7 +18,7 @@ import numpy as np
 from ml_collections import ConfigDict
 
 from jaxdec import storage
-from jaxdec.config import serialization
+from jaxdec.config import permissions, serialization
 from jaxdec.engines.asynchronous.replica import Events
 from jaxdec.engines.node import NodeModel
 from jaxdec.migration import runs as migration
@@ -146,12 +146,13 @@ class TraceWriter:
         """Atomically adds a piece, which has the events and marks since the previous one."""
         path = _newest_path(self._folder, piece.start)
         content = piece.encode(self._count)
+        mode = permissions.for_source(piece.config.get("task", {}).get("source"), path)
         with as_checkpoint_error(f"writing {path}"):
             if self._count:
                 previous = _piece_path(self._folder, piece.start, self._count - 1)
                 previous.parent.mkdir(exist_ok=True)
-                storage.write_atomically(previous, self._newest)
-            storage.write_atomically(path, content)
+                storage.write_atomically(previous, self._newest, mode=mode)
+            storage.write_atomically(path, content, mode=mode)
         self._count += 1
         self._newest = content
 

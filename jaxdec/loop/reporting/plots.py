@@ -325,6 +325,21 @@ def _width(text: str) -> float:
     return TextToPath().get_text_width_height_descent(text, FontProperties(size=9), False)[0]
 
 
+def of_curves(history: Sequence[dict[str, Any]]) -> dict[str, Callable[[], Figure]]:
+    """Returns the functions that plot a run's curves, by the stems of their files."""
+    found: dict[str, Callable[[], Figure]] = {
+        name.replace("/", "_"): functools.partial(plot_metric, history, name)
+        for name in task_metrics(history)
+    }
+    found["consensus_distance"] = functools.partial(plot_consensus, history)
+    if any("virtual_seconds" in record for record in history):
+        found["loss_by_virtual_time"] = functools.partial(plot_virtual_time, history)
+    for name, values in logged_by_callbacks(history).items():
+        stem = "logged_" + re.sub(r"[^\w.-]", "_", name)
+        found[stem] = functools.partial(_plot, _draw_logged, name, values)
+    return found
+
+
 def save_run(
     folder: storage.Path,
     topology: Topology | changing.Changing | None,
@@ -334,14 +349,8 @@ def save_run(
 
     A run with peers has no fixed graph, and gets members.png instead.
     """
-    for name in task_metrics(history):
-        save(folder, name.replace("/", "_"), functools.partial(plot_metric, history, name))
-    save(folder, "consensus_distance", lambda: plot_consensus(history))
-    if any("virtual_seconds" in record for record in history):
-        save(folder, "loss_by_virtual_time", lambda: plot_virtual_time(history))
-    for name, values in logged_by_callbacks(history).items():
-        file_name = "logged_" + re.sub(r"[^\w.-]", "_", name)
-        save(folder, file_name, functools.partial(_plot, _draw_logged, name, values))
+    for name, plot in of_curves(history).items():
+        save(folder, name, plot)
     if any("peers" in record for record in history):
         save(folder, "members", lambda: plot_members(history))
     elif isinstance(topology, Topology):

@@ -1,9 +1,6 @@
 """Logs a run's settings and metrics to Weights & Biases (W&B)."""
 
 import contextlib
-import hashlib
-import json
-import os
 import pathlib
 import secrets
 from collections.abc import Callable, Iterator
@@ -12,6 +9,7 @@ from typing import Any
 from ml_collections import ConfigDict
 
 from jaxdec import storage
+from jaxdec.config.serialization import without_source
 from jaxdec.loop.reporting.metrics import MARKS, read_records
 from jaxdec.loop.reporting.optional_logger import OptionalLogger
 
@@ -58,7 +56,7 @@ def _open(
 
     if not (id_file := folder / "wandb_id").exists():
         storage.write_whole(id_file, secrets.token_hex(8))
-    run_id, settings, active = id_file.read_text(), _without_source(config), wandb.run
+    run_id, settings, active = id_file.read_text(), without_source(config), wandb.run
     run = active or wandb.init(
         project=project,
         dir=None if storage.is_remote(folder) else folder,
@@ -81,14 +79,6 @@ def _open(
         if board.known < record["step"] <= start:
             board.log({name: x for name, x in record.items() if name not in MARKS})
     return board
-
-
-def _without_source(config: ConfigDict) -> Record:
-    """Returns a config's fields, with only the name and the digest of its Python file."""
-    fields = json.loads(config.to_json())
-    file, source = fields["task"]["file"], fields["task"]["source"]
-    digest = source and hashlib.sha256(source.encode()).hexdigest()
-    return fields | {"task": {"file": file and os.path.basename(file), "sha256": digest}}
 
 
 def _join(run: Any, name: str, run_id: str, settings: Record) -> str:
