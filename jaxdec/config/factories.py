@@ -52,7 +52,7 @@ ALLREDUCED = "optax_allreduce"  # A user's optax transform, applied to the mean 
 ALL_REDUCING = ("allreduce", ALLREDUCED)  # They average gradients instead of gossiping.
 CUSTOM_ALGORITHMS = (DECENTRALIZED, OWN, ALLREDUCED)
 CUSTOM = "custom"  # The value of `config.topology.name` for the graph in `config.topology.graph`.
-FUNCTION = "function"  # Its value for a function of the step, which a config cannot hold.
+FUNCTION = random_graphs.FUNCTION
 NODE_WEIGHTS = ("equal", "examples")
 # Up to this many microbatches are unrolled, so that gossip can overlap with all of them.
 MAX_UNROLLED_MICROBATCHES = 2

@@ -90,6 +90,8 @@ def _of_results(config: ConfigDict) -> _Unread:
 def _of_graph(config: ConfigDict) -> _Unread:
     if config.topology.name in (factories.CUSTOM, factories.FUNCTION):
         unread = set(default_config().topology) - {"name", "graph", "lazy", "mean_every"}
+        if config.topology.name == factories.FUNCTION:
+            unread.remove("redraw")
         if random_graphs.has_failures(config):
             unread -= {"drop_probability", "redraw", "seed", "period"}
         names = [f"topology.{name}" for name in sorted(unread)]

@@ -8,6 +8,7 @@ from jaxdec.topology import Topology
 from jaxdec.topology.redraw import derived_seed
 
 REDRAWS = ("run", "step")
+FUNCTION = "function"  # The `topology.name` of a function of the step, which a config cannot hold.
 
 
 def has_failures(config: ConfigDict) -> bool:
@@ -28,7 +29,8 @@ def redraw(config: ConfigDict) -> str | None:
     value = config.topology.redraw
     if value not in (None, *REDRAWS):
         raise errors.ConfigError(f"config.topology.redraw={value!r} must be 'run', 'step' or None")
-    return value if value and config.nodes > 1 and is_random(config) else None
+    is_function = config.topology.name == FUNCTION  # It has `redraw` only if it takes the seed.
+    return value if value and config.nodes > 1 and (is_function or is_random(config)) else None
 
 
 def seed(config: ConfigDict) -> int:

@@ -480,7 +480,9 @@ def _with_function(settings: Settings, function: Callable[[int], Any]) -> Settin
     graphs = changing.Changing(function, settings.nodes, count, sums, symmetric)
     settings = dataclasses.replace(settings, graphs=graphs)
     if settings.graph_is_data or not settings.algorithm.gossips:
-        graph = functions.placeholder(settings.nodes, column_stochastic=pushes)
+        graph = functions.placeholder(
+            settings.nodes, column_stochastic=pushes, means=graphs.means(count)
+        )
     else:
         graph = graphs.tabulated(count)
     topology = factories.make_topology(settings.config, graph)

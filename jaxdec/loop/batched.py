@@ -104,7 +104,7 @@ def rounds_of(program: Program) -> Hashable:
     graphs = program.settings.graphs
     # A method may ask for the graphs of other rounds, which the program then holds.
     held = graphs.digest() if graphs and program.algorithm.has_method else None
-    return program.dynamic_rounds.bounds, held
+    return program.dynamic_rounds.bounds, held, program.topology.period, program.topology.means
 
 
 def have_same_frozen(runs: Sequence[Run]) -> bool:

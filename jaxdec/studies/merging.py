@@ -70,7 +70,7 @@ def _fields(group: str, given: Any) -> Fields | None:
     if given is None:
         return None
     if group == "topology":
-        return {"graph": given} if callable(given) else arguments.topology_fields(given)
+        return arguments.topology_fields(given)
     if isinstance(given, str):
         return {"name": given}
     return dict(given) if isinstance(given, Mapping | ConfigDict) else None

@@ -21,6 +21,7 @@ from jaxdec.topology.core import (
     exchanges_of,
     mixing_weights,
 )
+from jaxdec.topology.redraw import Redrawn
 
 with epy.lazy_imports():
     import networkx as nx
@@ -111,7 +112,9 @@ def in_order_of(names: Sequence[Hashable], function: Callable[[int], Any]) -> Ca
     """Returns a topology function that puts labelled nodes into the order of `names`."""
 
     def ordered(step: int) -> Any:
-        matrix = as_matrix(graph := function(step), step)
+        if functions.is_mean(graph := function(step), step):  # It is the same in any order.
+            return graph
+        matrix = as_matrix(graph, step)
         if (own := labels_of(graph)) is None or own == names or len(own) != len(names):
             return matrix
         if None not in (order := labels.positions(own, names)):
@@ -194,6 +197,14 @@ class Changing:
             )
         return edges
 
+    def means(self, count: int) -> list[bool]:
+        """Returns which of the first `count` graphs are global averages, such as `complete`."""
+        function = self.function
+        inner = function.function if isinstance(function, functions.ColumnStochastic) else function
+        if isinstance(inner, Redrawn):  # It returns only matrices, and drawing them takes time.
+            return [False] * count
+        return [functions.is_mean(function(step), step) for step in range(count)]
+
     def digest(self) -> str:
         """Returns a hash of all graphs."""
         for step in set(range(self.count)) - self._digests.keys():
@@ -204,6 +215,7 @@ class Changing:
 
     def tabulated(self, count: int) -> Topology:
         """Returns the first `count` graphs as a topology with the shortest possible period."""
+        means = self.means(count)
         rounds: dict[bytes, tuple[int, Round]] = {}
         for step in range(count):
             receiver, source, weight = self.edges(step)
@@ -213,6 +225,13 @@ class Changing:
                 matrix /= max(1, matrix.sum(axis=int("row" in self._sums)).max())  # Rounding.
                 rounds[self._digests[step]] = step, exchanges_of(matrix)
         first = np.array([rounds[self._digests[step]][0] for step in range(count)])
+        first[means] = -1
         period = next(p for p in range(1, count + 1) if (first[p:] == first[:-p]).all())
         cycle = tuple(rounds[self._digests[step]][1] for step in range(period))
-        return Topology(functions.NAME, self.n, cycle, column_stochastic="row" not in self._sums)
+        return Topology(
+            functions.NAME,
+            self.n,
+            cycle,
+            means=frozenset(step for step in range(period) if means[step]),
+            column_stochastic="row" not in self._sums,
+        )

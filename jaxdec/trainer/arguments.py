@@ -18,7 +18,7 @@ from numpy.typing import ArrayLike
 
 from jaxdec import algorithms, errors, topology
 from jaxdec.config import factories, random_graphs, switching, validate
-from jaxdec.config.defaults import default_config
+from jaxdec.config.defaults import FIELDS, default_config
 from jaxdec.config.task import OBJECTS, Data, Loss, Model, Task, Trainable
 from jaxdec.data.shards import Shards
 from jaxdec.data.sources import EachNode
@@ -27,7 +27,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.loop.callbacks import Callback
 from jaxdec.run.optimizer.algorithm import Factory
 from jaxdec.run.optimizer.own_optimizer import Optimizer, own_algorithm
-from jaxdec.topology import Topology, array_files, changing, serialization
+from jaxdec.topology import Topology, array_files, changing, functions, serialization
 from jaxdec.topology.labels import in_order
 from jaxdec.trainer.experiment import Experiment
 
@@ -43,7 +43,7 @@ type Graph = (
     | Topology
     | Iterable[Any]
     | ArrayLike
-    | Callable[[int], Any]
+    | Callable[..., Any]
 )
 
 # Config fields that the arguments of `fit` replace.
@@ -85,7 +85,8 @@ def parse(
             train = EachNode(functools.cache(train.load))
     task = Task(model, loss, train, test, scores, trainable, callbacks=callbacks)
     allow_unstable = bool(fields.get("allow_unstable"))
-    given = _parse_topology(fields.get("topology", {}), allow_unstable=allow_unstable)
+    seed = fields.get("seed", FIELDS["seed"][0])
+    given = _parse_topology(fields.get("topology", {}), seed, allow_unstable=allow_unstable)
     fields["topology"] = given.fields
     if given.nodes is not None:
         fields.setdefault("nodes", given.nodes)
@@ -150,17 +151,43 @@ class _TopologyArgument(NamedTuple):
     row_labels: Sequence[Hashable] = ()
 
 
-def _parse_topology(given: Any, *, allow_unstable: bool) -> _TopologyArgument:
-    # A function such as `topology.ring` takes a number of nodes, and is refused below.
-    is_factory = inspect.isfunction(given) and str(given.__module__).startswith(topology.__name__)
-    if callable(given) and not is_factory:
-        nodes = changing.as_matrix(first := given(0), 0).shape[0]
-        rows = first.row_labels if isinstance(first, Topology) else array_files.row_labels(first)
-        return _TopologyArgument(
-            {"name": factories.FUNCTION}, nodes, given, changing.labels_of(first), rows
+def _is_function_of_step(graph: Any) -> bool:
+    # A function such as `topology.ring` takes a number of nodes, and is refused as a graph.
+    is_factory = inspect.isfunction(graph) and str(graph.__module__).startswith(topology.__name__)
+    return callable(graph) and not is_factory
+
+
+def _parse_function(
+    function: Callable[..., Any], options: dict[str, Any], seed: Any
+) -> _TopologyArgument:
+    """Parses a function of the step and the other fields of `topology`, for the run's `seed`."""
+    options = {name: x for name, x in options.items() if x is not None and x is not False}
+    for name in sorted(options.keys() - {"redraw", "mean_every"}):
+        raise ConfigError(
+            f"topology.{name}={_short(options[name])} does not apply to a function of the step; "
+            "remove it, and let the function return the graph that you want"
         )
+    parameter, redraw = functions.seed_parameter(function), options.get("redraw")
+    if redraw is not None:
+        validate.check_choice("topology.redraw", redraw, random_graphs.REDRAWS)
+        if parameter is None:
+            raise ConfigError(
+                f"topology.redraw={redraw!r} needs a function that takes the run's seed; define it "
+                "as graph(step, seed)"
+            )
+    if parameter is not None and (redraw or parameter.default is parameter.empty):
+        function, options = functions.with_seed(function, _plain(seed)), options | {"redraw": "run"}
+    nodes = changing.as_matrix(first := function(0), 0).shape[0]
+    rows = first.row_labels if isinstance(first, Topology) else array_files.row_labels(first)
+    fields = options | {"name": factories.FUNCTION}
+    return _TopologyArgument(fields, nodes, function, changing.labels_of(first), rows)
+
+
+def _parse_topology(given: Any, seed: Any, *, allow_unstable: bool) -> _TopologyArgument:
     fields = topology_fields(given)
     name = fields.get("name")
+    if _is_function_of_step(fields.get("graph")) and not _is_registered("topology", fields, None):
+        return _parse_function(fields.pop("graph"), fields, seed)
     if topology.file_field(str(name)) == "file" and "file" in fields:
         with factories.as_config_error():
             return _TopologyArgument(
@@ -180,7 +207,7 @@ def _parse_topology(given: Any, *, allow_unstable: bool) -> _TopologyArgument:
 
 
 def topology_fields(given: Any) -> dict[str, Any]:
-    """Spells out a name, a file or a graph as a dict."""
+    """Spells out a name, a file, a graph or a function of the step as a dict."""
     if isinstance(given, Mapping | ConfigDict):
         fields = dict(given)
         return _file_fields(**fields) if fields.get("file") and "name" not in fields else fields
@@ -188,7 +215,7 @@ def topology_fields(given: Any) -> dict[str, Any]:
         return {"name": given}
     if isinstance(given, str | os.PathLike):
         return _file_fields(file=given)
-    return {"graph": _as_topology(given)}
+    return {"graph": given if _is_function_of_step(given) else _as_topology(given)}
 
 
 def _file_fields(**fields: Any) -> dict[str, Any]:

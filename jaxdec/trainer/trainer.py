@@ -112,8 +112,9 @@ def fit(
       topology: The communication graph: a name, the path of an edge list or of a GraphML or GML
         file, a list of edges, a `Topology`, a NetworkX graph, or a mixing matrix. It may also be a
         function that takes the step, or with `local_steps` the number of the exchange, and returns
-        one of the last three. To add options, pass a dict with "name", "file" or "graph". None
-        selects "one_peer_exponential", unless the method needs another graph.
+        one of the last three. If it has a second parameter `seed` without a default, that gets the
+        run's seed. To add options, pass a dict with "name", "file" or "graph". None selects
+        "one_peer_exponential", unless the method needs another graph.
       participation: The fraction of the nodes that train and communicate in a round. They are drawn
         at random, and the others keep their model and optimizer state.
       weight_nodes: How much each node's loss counts: "equal", or "examples" for its number of
