@@ -153,7 +153,8 @@ class Changing:
         self.n, self.count = n, count
         self._digests: dict[int, bytes] = {}
         self._first: Any = None
-        self.edges(0)  # The next reading shows whether the function has state.
+        for _ in range(2):  # The second reading shows whether the function has state.
+            self.edges(0)
 
     def matrix(self, step: int) -> scipy.sparse.csr_array:
         """Returns the mixing matrix of a round."""
