@@ -39,6 +39,7 @@ SWEEP = Limit(10**5, "runs")
 PROCESSES = Limit(2**16, "processes")
 ON_A_HOST = Limit(2**10, "on one host")  # Processes, workers or devices.
 RECORD = Limit(10**8, "characters", DataError)  # Also of a line.
+UNCUT = Limit(10**7, "characters that must be tokenized at once", DataError)
 SENTENCE = Limit(10**5, "characters", DataError)
 NESTING = Limit(100, "levels of nesting", DataError)
 WHOLE_FILE = Limit(2**29, "characters", DataError)  # Of a graph, an array, a profile or a trace.

@@ -3,11 +3,16 @@
 import gzip
 import io
 import json
+import pickle
+import resource
+import struct
 
 import networkx as nx
 import numpy as np
 import pandas as pd
+import pyarrow
 import pytest
+import safetensors.numpy
 import scipy.io
 import scipy.sparse
 
@@ -54,11 +59,45 @@ def test_llmc_shards_are_read_in_order_without_their_headers(tmp_path):
     np.testing.assert_array_equal(read_ids(tmp_path, 50257), NARROW[:600])
 
 
-def test_validation_files_beside_test_files_are_named(tmp_path):
+def litgpt(ids, code=8, dtype="<u2"):
+    return b"LITPKDS" + struct.pack("<QBQ", 1, code, len(ids)) + ids.astype(dtype).tobytes()
+
+
+def test_litgpt_chunks_are_read_without_their_headers(tmp_path):
+    np.testing.assert_array_equal(read_ids(tmp_path, 50257, litgpt(NARROW)), NARROW[:600])
+    np.testing.assert_array_equal(read_ids(tmp_path, 128256, litgpt(WIDE, 4, "<i4")), WIDE[:600])
+
+
+def test_more_shards_open_than_the_soft_limit_allows(tmp_path):
+    for i, name in enumerate([*(f"train_{i:04}" for i in range(1100)), "val_0"]):
+        np.full(7, i + 1, "<u2").tofile(tmp_path / f"{name}.bin")
+    before = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1024, before[1]))
+    try:
+        assert read_ids(tmp_path, 2000)[::6].tolist() == list(range(1, 1101))
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, before)
+
+
+def test_a_linked_shard_is_read_once_and_in_one_split(tmp_path):
+    for name in "train_0.bin", "val_0.bin":
+        (tmp_path / name).write_bytes(llmc(NARROW))
+    (tmp_path / "train_1.bin").symlink_to("train_0.bin")
+    np.testing.assert_array_equal(read_ids(tmp_path, 50257), NARROW[:600])
+    (tmp_path / "val_1.bin").symlink_to("train_0.bin")
+    with pytest.raises(data.DataError, match=r"train_0.bin and .*val_1.bin are the same file"):
+        read_ids(tmp_path, 50257)
+
+
+def test_token_files_and_folders_that_are_not_read_are_named(tmp_path):
+    (tmp_path / "more").mkdir()
     for name in "train.bin", "val.bin", "test.bin", "pretrain.bin", "train.txt":
         NARROW.astype("<u2").tofile(tmp_path / name)
     found = data.load("tokens", tmp_path, folder=".", vocabulary=50257, context=6)
-    assert found.train.report == "test.bin is scored, and val.bin is not read"
+    assert (
+        found.train.report
+        == "test.bin is scored, and these are not read: more, pretrain.bin, val.bin"
+    )
 
 
 @pytest.mark.parametrize(
@@ -85,7 +124,21 @@ def npy(ids):
     return file.getvalue()
 
 
+def arrow_stream(ids):
+    table, file = pyarrow.table({"ids": ids}), io.BytesIO()
+    with pyarrow.ipc.new_stream(file, table.schema) as writer:
+        writer.write(table)
+    return file.getvalue()
+
+
 NOT_IDS = {
+    "arrow": (arrow_stream(NARROW), 65536, "is an Arrow file"),
+    "litdata": (struct.pack("<3I", 1, 12, 1214) + NARROW.astype("<u2").tobytes(), 65536, "LitData"),
+    "pickle": (pickle.dumps(NARROW), 65536, "is a pickle"),
+    "large pickle": (pickle.dumps(np.tile(NARROW, 200)), 65536, "is a pickle"),
+    "safetensors": (safetensors.numpy.save({"ids": NARROW}), 65536, "is a safetensors file"),
+    "truncated litgpt": (litgpt(NARROW)[:-2], 50257, "LitGPT header for 601 tokens, followed by"),
+    "floats of litgpt": (litgpt(NARROW, 6, "<f4"), 50257, "LitGPT header .* the type 6"),
     "jsonl": (b'{"text": "a short story"}\n' * 100, 50257, "holds text"),
     "decimal": (b"17 4 256 1\r\n" * 100, 128256, "holds text"),
     "chinese": ("很久以前".encode() * 100, 65536, "holds text"),

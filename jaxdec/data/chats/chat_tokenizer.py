@@ -167,8 +167,16 @@ class ChatTokenizer:
         if any(len(text) > PIECE for text in texts):
             examples = [Rendered(text, (), is_plain=False) for text in texts]
             return [each.ids.tolist() for each in self.encode(examples)]
+        return self.uncut_ids(texts)
+
+    def uncut_ids(self, texts: Sequence[str]) -> list[list[int]]:
+        """Like `ids`, but even a long text is tokenized at once."""
         encodings = self._tokenizer.encode_batch_fast(texts, add_special_tokens=False)
         return [encoding.ids for encoding in encodings]
+
+    def short_ids(self, text: str) -> list[int]:
+        """Tokenizes one text in this thread, without waiting for the batches of others."""
+        return self._tokenizer.encode(text, add_special_tokens=False).ids
 
     def document_marks(self) -> tuple[list[int], list[int]]:
         """Returns the ids before and after a document: those that the tokenizer adds, or its end.
@@ -216,8 +224,8 @@ class ChatTokenizer:
 
     def _is_boundary(self, text: str, at: int) -> bool:
         before, after = text[max(at - _CONTEXT, 0) : at], text[at : at + _CONTEXT]
-        if not (before[-1].isspace() or after[0].isspace()):
-            return False  # Within a word, the tokens may depend on where it began.
+        if before.isspace() or not (before[-1].isspace() or after[0].isspace()):
+            return False  # The tokens of a word, or of white space, may depend on where it began.
         first, second, both = self.ids([before, after, before + after])
         return first + second == both
 

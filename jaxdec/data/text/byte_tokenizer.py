@@ -9,15 +9,23 @@ END, END_TEXT = 256, "<|endoftext|>"
 class ByteTokenizer:
     """The part of `ChatTokenizer` that tokenizes a corpus.
 
-    >>> ByteTokenizer().ids(["hé"])
-    [[104, 195, 169]]
+    >>> ByteTokenizer().short_ids("hé<|endoftext|>")
+    [104, 195, 169, 256]
     """
 
     vocabulary = END + 1
 
-    def ids(self, texts: Sequence[str]) -> list[list[int]]:
+    def uncut_ids(self, texts: Sequence[str]) -> list[list[int]]:
         """Returns the ids of each text."""
-        return [list(text.encode(errors="replace")) for text in texts]
+        return list(map(self.short_ids, texts))
+
+    def short_ids(self, text: str) -> list[int]:
+        """Returns the ids of a text, in which the end token may be spelled out."""
+        first, *others = text.encode(errors="replace").split(END_TEXT.encode())
+        ids = list(first)
+        for each in others:
+            ids += END, *each
+        return ids
 
     def document_marks(self) -> tuple[list[int], list[int]]:
         """Returns the ids before and after each document."""

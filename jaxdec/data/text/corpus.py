@@ -23,7 +23,7 @@ class Piece(NamedTuple):
     text: str
     is_first: bool  # Whether the document begins here.
     is_last: bool
-    is_separable: bool  # Whether it may go to another split than the piece before it.
+    is_file: bool  # Whether the document is a whole file, which the splits may share.
     progress: float  # The share of the file that has been read.
 
 
@@ -65,7 +65,7 @@ def _of_records(path: pathlib.Path, records: Iterable[RawRecord], column: str) -
         if not text or text.isspace():
             continue
         for i, (part, is_last) in enumerate(cut([text])):
-            yield Piece(part, i == 0, is_last, i == 0, progress)
+            yield Piece(part, i == 0, is_last, False, progress)
 
 
 def _text(where: str, fields: Any, column: str) -> str:

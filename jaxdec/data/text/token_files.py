@@ -1,4 +1,4 @@
-"""Reads token ids from nanoGPT's raw binary files, llm.c's shards, or .npy files."""
+"""Reads token ids from nanoGPT's raw binary files, llm.c's or LitGPT's shards, or .npy files."""
 
 import codecs
 import dataclasses
@@ -6,14 +6,16 @@ import json
 import pathlib
 import re
 import shlex
+import struct
 from collections.abc import Sequence
 
 import numpy as np
 
-from jaxdec.data import prepared, split_names
+from jaxdec.data import open_files, prepared, split_names
 from jaxdec.data.dataset import Dataset
 from jaxdec.data.text.tokens import TokenShards, Windows
 from jaxdec.errors import DataError, first_few
+from jaxdec.files import folders
 from jaxdec.topology import array_files
 
 NAME = "tokens"
@@ -28,10 +30,19 @@ _SHORTEST_TEXT = 16  # bytes; a few ids can look like letters by chance
 _PLAUSIBLE_IDS = 2**20  # tokenizers have fewer ids than this
 # An llm.c header is 256 int32 values: a magic number (GPT-2 or Llama 3), a version, the id count.
 _LLMC_MAGIC, _LLMC_HEADER_BYTES = (20240520, 20240801), 1024
-# gzip, zip (also torch.save), zstd, xz, bzip2, Parquet, Arrow and HDF5.
-_CONTAINER = re.compile(
-    rb"\x1f\x8b\x08|PK\x03\x04|\x28\xb5\x2f\xfd|\xfd7zXZ|BZh\d1AY|PAR1|ARROW1|\x89HDF"
-)
+# LitGPT's header holds a magic word, a version, the code of a type, and the id count.
+_LITGPT_MAGIC, _LITGPT_HEADER = b"LITPKDS", struct.Struct("<7sQBQ")
+_LITGPT_TYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
+_OTHER_FORMATS = {
+    rb"\x1f\x8b\x08|\x28\xb5\x2f\xfd|\xfd7zXZ|BZh\d1AY": "an archive (gzip, zstd, xz or bzip2)",
+    rb"PK\x03\x04": "an archive (zip, as torch.save and numpy.savez write)",
+    rb"PAR1": "a Parquet file",
+    rb"ARROW1|\xff{4}..\0\0\x10\0\0\0": "an Arrow file",
+    rb"\x89HDF": "an HDF5 file",
+    rb"MMIDIDX": "an index of Megatron",
+    rb'...\0{5}\{"[ -~]{4}': "a safetensors file",
+    rb"\x80[\x04\x05]\x95...\0{5}|\x80\x02\x8a\x0a": "a pickle",
+}
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0e-\x1a]")
 _SHARD = r"(.*[-_.])?{}[-_.]?\d*(-of-\d+)?"  # the name of a split's file, without its suffix
 _TOKEN_FILE = re.compile(r"(?i).*\.(bin|np[yz])(\.(gz|xz|bz2|zstd?|zip))?")
@@ -53,6 +64,7 @@ class TokenMetadata:
     # The tokenizer as it was used, in the format of tokenizer.json. A trained model needs it even
     # if its name is a path on another machine.
     definition: str | None = dataclasses.field(default=None, repr=False)
+    contents: str | None = None  # Like `digest`, with the files' checksums instead of their times.
 
     def size(self, split: str) -> int:
         """Returns the bytes of a split."""
@@ -139,7 +151,11 @@ def load(
 
     splits = _splits(data_dir, folder)
     report = _unread(*splits)
-    train, test = (_windows(x, list(map(read, x)), context) for x in splits)
+    open_files.allow(sum(map(len, splits)))  # Each memory map keeps its file open.
+    try:
+        train, test = (_windows(x, list(map(read, x)), context) for x in splits)
+    except OSError as error:
+        raise prepared.damaged_error(NAME, location(data_dir, folder), data_dir, error) from error
     train.report = report
     return Dataset(train, test, input_shape=(context,), classes=vocabulary)
 
@@ -159,7 +175,10 @@ def location(data_dir: pathlib.Path, folder: str) -> pathlib.Path:
 
 
 def _splits(data_dir: pathlib.Path, folder: str) -> list[list[pathlib.Path]]:
-    return [_split(location(data_dir, folder), *names) for names in _SPLITS]
+    train, test = (_split(location(data_dir, folder), *names) for names in _SPLITS)
+    uses = dict.fromkeys(train, "training data") | dict.fromkeys(test, "held-out data")
+    further = folders.repeats(uses)
+    return [[path for path in each if path not in further] for each in (train, test)]
 
 
 def _split(folder: pathlib.Path, *names: str) -> list[pathlib.Path]:
@@ -178,24 +197,24 @@ def _split(folder: pathlib.Path, *names: str) -> list[pathlib.Path]:
 
 
 def _unread(train: list[pathlib.Path], test: list[pathlib.Path]) -> str:
-    """Returns a line that names the validation files if test files are read instead.
+    """Returns a line that names the token files and subfolders that are not read.
 
     Raises:
       DataError: Another token file has the name of a split that is read.
     """
     read = {split_names.parse_name(x[0].name).split: x[0] for x in (test, train) if x[0].exists()}
-    others = []
+    others, used = [], set(map(folders.identity, (*train, *test)))
     for path in sorted(set(train[0].parent.glob("[!.]*")) - {*train, *test}):
-        split = (
-            split_names.parse_name(path.name).split if _TOKEN_FILE.fullmatch(path.name) else None
-        )
-        if split in read:
+        is_tokens = _TOKEN_FILE.fullmatch(path.name)
+        split = split_names.parse_name(path.name).split if is_tokens else None
+        if split in read and folders.identity(path) not in used:
             raise DataError(
                 f"{path} would be left out, because {read[split].name} is read instead; move it "
                 f"away, or number all files of that split and give them one suffix: {split}_0.bin"
             )
-        others += [path.name] if split else []
-    return f"{test[0].name} is scored, and {first_few(others, 3)} is not read" if others else ""
+        others += [path.name] if is_tokens or path.is_dir() else []
+    listed = first_few(others, 3)
+    return f"{test[0].name} is scored, and these are not read: {listed}" if others else ""
 
 
 def _windows(paths: list[pathlib.Path], arrays: list[np.ndarray], context: int) -> Windows:
@@ -220,11 +239,10 @@ def _read(path: pathlib.Path, vocabulary: int) -> np.ndarray:
         tokens = _read_npy(path)
     elif int.from_bytes(head[:4], "little") in _LLMC_MAGIC:
         tokens = _llmc(path, count=int.from_bytes(head[8:12], "little"))
-    elif _CONTAINER.match(head):
-        raise DataError(
-            f"{path} is an archive or a table (such as zip or Parquet); extract the ids "
-            "and use numpy.save"
-        )
+    elif head.startswith(_LITGPT_MAGIC):
+        tokens = _litgpt(path, head)
+    elif other := _other_format(path, head):
+        raise DataError(f"{path} is {other}; extract the ids, and use numpy.save")
     elif len(head) >= _SHORTEST_TEXT and _is_text(head):
         raise DataError(
             f"{path} holds text, not binary token ids; tokenize it with `jaxdec data prepare "
@@ -242,6 +260,16 @@ def _read(path: pathlib.Path, vocabulary: int) -> np.ndarray:
     return tokens
 
 
+def _other_format(path: pathlib.Path, head: bytes) -> str | None:
+    """Returns the name of a known format whose header would otherwise be read as ids."""
+    # Such a chunk begins with the number of its items, and the offsets of their starts and its end.
+    count, start = (int.from_bytes(head[i : i + 4], "little") for i in (0, 4))
+    is_chunk = start == 4 * (count + 2) < (size := path.stat().st_size)
+    if is_chunk and np.fromfile(path, "<u4", 1, offset=start - 4).item() == size:
+        return "a chunk of LitData"
+    return next((name for mark, name in _OTHER_FORMATS.items() if re.match(mark, head, re.S)), None)
+
+
 def _is_text(head: bytes) -> bool:
     """Returns whether the first bytes of a file look like text rather than binary token ids.
 
@@ -257,8 +285,26 @@ def _llmc(path: pathlib.Path, count: int) -> np.ndarray:
     size = path.stat().st_size - _LLMC_HEADER_BYTES
     if count > 0 and size in (2 * count, 4 * count):
         return np.memmap(path, f"<u{size // count}", mode="r", offset=_LLMC_HEADER_BYTES)
-    raise DataError(
-        f"{path} has an llm.c header for {count:,} tokens, followed by {max(size, 0):,} bytes; "
+    raise _size_error(path, "an llm.c", count, size)
+
+
+def _litgpt(path: pathlib.Path, head: bytes) -> np.ndarray:
+    offset = _LITGPT_HEADER.size
+    _, version, code, count = _LITGPT_HEADER.unpack_from(head.ljust(offset, b"\0"))
+    if version != 1 or code not in _LITGPT_TYPES:
+        raise DataError(
+            f"{path} has a LitGPT header of version {version} with the type {code}, but only "
+            "integers in version 1 are read; extract the ids, and use numpy.save"
+        )
+    dtype, size = np.dtype(_LITGPT_TYPES[code]), path.stat().st_size - offset
+    if count > 0 and size == count * dtype.itemsize:
+        return np.memmap(path, dtype, mode="r", offset=offset)
+    raise _size_error(path, "a LitGPT", count, size)
+
+
+def _size_error(path: pathlib.Path, kind: str, count: int, size: int) -> DataError:
+    return DataError(
+        f"{path} has {kind} header for {count:,} tokens, followed by {max(size, 0):,} bytes; "
         "the header and the data size disagree, so copy or write the file again"
     )
 
