@@ -7,7 +7,7 @@ import jax
 import numpy as np
 
 from jaxdec._typing import PyTree
-from jaxdec.data.normalize import is_table, named_arrays
+from jaxdec.data.normalize import column_names, is_table, named_arrays
 
 
 def find(given: Any, tree: PyTree, names: Sequence[str]) -> Any:
@@ -20,7 +20,7 @@ def find(given: Any, tree: PyTree, names: Sequence[str]) -> Any:
     """
     columns = [(path.split(".")[-1], x) for path, x in named_arrays(tree).items()]
     if is_table(given):
-        dropped = set(given.keys()) - set(tree)
+        dropped = set(column_names(given)) - set(tree)
         columns += [(name, given[name]) for name in (*names, "y") if name in dropped]
     elif type(given) is tuple and len(given) == 2:
         arrays = jax.tree.leaves(tree[1])

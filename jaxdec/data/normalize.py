@@ -14,12 +14,14 @@ ColumnsRead = Callable[[PyTree, bool], set[str]]
 
 # If the shapes are ambiguous, a list of at most this many arrays is read as columns, not rows.
 _FEW_COLUMNS = 4
+_USUAL = frozenset(map(np.dtype, "?bhilqBHILQefd"))  # JAX takes these types as they are.
+_PLAIN = frozenset((np.ndarray, np.memmap, *(x.type for x in _USUAL)))
 
 
 class Normalizer:
     """Converts all training and test data of one run to pytrees of NumPy arrays.
 
-    Mappings become dicts. Tuples and other pytree nodes keep their type. Non-numeric columns are
+    Tables become dicts. Tuples and other pytree nodes keep their type. Non-numeric columns are
     dropped. A list of examples is stacked into one array, but a list of columns, such as
     `[inputs, labels]`, stays a list. The two are told apart by the number, types and shapes of
     their items.
@@ -87,10 +89,10 @@ class Normalizer:
         self, tree: Any, name: str, holds_columns: Callable[[list[Any]], bool], *, keep_none: bool
     ) -> PyTree:
         def convert(x: Any, path: str) -> PyTree:
-            if isinstance(x, np.ndarray | np.generic) and x.dtype.kind in "biuf":
+            if type(x) in _PLAIN and x.dtype in _USUAL:
                 return np.asarray(x)  # The usual case needs none of the checks below.
             if is_table(x):
-                given = {key: x[key] for key in x.keys()}  # noqa: SIM118
+                given = {key: x[key] for key in column_names(x)}
                 found = {key: convert(value, f"{path}[{key!r}]") for key, value in given.items()}
                 return {
                     key: value
@@ -106,7 +108,7 @@ class Normalizer:
             array = _to_array(x, path)
             if array is None:
                 self.note(f"{path} is not numeric, and is dropped")
-            return array
+            return convert(array, path) if is_table(array) else array
 
         converted = convert(tree, name)
         if not jax.tree.leaves(converted):
@@ -155,9 +157,42 @@ def columns(tree: PyTree) -> dict[str, Any]:
 
 
 def is_table(x: Any) -> bool:
-    """Returns whether `x` has named columns: a dict, a DataFrame, an HDF5 or .npz file."""
+    """Returns whether `x` has named columns, as a dict, a DataFrame or a structured array does."""
+    if isinstance(x, np.ndarray | np.generic):
+        return x.dtype.names is not None
     is_record = hasattr(x, "_fields") or hasattr(x, "__dataclass_fields__")
-    return hasattr(x, "keys") and not hasattr(type(x), "dtype") and not is_record
+    return (hasattr(x, "keys") and not hasattr(type(x), "dtype") and not is_record) or _is_arrow(x)
+
+
+def _is_arrow(x: Any) -> bool:
+    """Returns whether `x` is a table of pyarrow or Polars, rather than a column or a stream."""
+    return all(hasattr(type(x), name) for name in ("__arrow_c_stream__", "schema", "__len__"))
+
+
+def column_names(table: Any) -> list[Any]:
+    """Returns the keys by which the columns of a table are indexed."""
+    if isinstance(table, np.ndarray | np.generic):
+        return list(table.dtype.names or ())
+    if _is_arrow(table):
+        return list(table.column_names if hasattr(table, "column_names") else table.columns)
+    return list(table.keys())
+
+
+def as_array(x: Any) -> np.ndarray:
+    """Like `np.asarray`, but keeps what that would lose, and gives numbers that JAX can take.
+
+    >>> as_array(np.ma.array([1, -999], ">i2", mask=[False, True]))
+    array([ 1., nan])
+    """
+    if isinstance(x, np.ma.MaskedArray) and x.dtype.kind in "biuf" and np.ma.is_masked(x):
+        x = x.astype(float).filled(np.nan)  # As pandas and Arrow give missing numbers.
+    elif getattr(getattr(x, "type", None), "extension_name", None) == "arrow.fixed_shape_tensor":
+        x = (x.combine_chunks() if hasattr(x, "chunks") else x).to_numpy_ndarray()
+    array = np.asarray(x)
+    if array.dtype.type is np.longdouble:
+        return array.astype(np.float64)
+    is_swapped = not array.dtype.isnative and array.dtype.names is None
+    return array.astype(array.dtype.newbyteorder("=")) if is_swapped else array
 
 
 def is_container(x: Any) -> bool:
@@ -209,15 +244,23 @@ def _to_array(x: Any, path: str) -> np.ndarray | None:
     if isinstance(first, str | bytes):
         return None
     try:
-        array = np.asarray(x)
+        array = as_array(x)
     except ValueError as error:
         raise ConfigError(
             f"{path} has rows of different shapes; pad them, or use an iterator of batches in "
             "which the rows of each batch have the same shape"
         ) from error
     if array.dtype == object and array.ndim and not isinstance(x, list):
-        return _to_array(array.tolist(), path)  # pandas stores lists and arrays as objects
-    return None if array.dtype.kind in "OSUTMm" else array
+        return _to_array(_nested_lists(array), path)
+    is_bytes = array.dtype.type is np.void and not is_table(array)
+    return None if is_bytes or array.dtype.kind in "OSUTMm" else array
+
+
+def _nested_lists(x: Any) -> Any:
+    """Unpacks the arrays of objects in which pandas and Arrow store lists and arrays."""
+    if not (isinstance(x, np.ndarray) and x.dtype == object and x.ndim):
+        return x
+    return [_nested_lists(each) for each in x]
 
 
 def _too_wide(x: np.ndarray) -> int | None:

@@ -27,7 +27,7 @@ from jaxdec.data.indexed import (
     merge_node_axis,
     with_validation,
 )
-from jaxdec.data.normalize import Normalizer, format_shapes, leading_sizes
+from jaxdec.data.normalize import Normalizer, format_shapes, is_table, leading_sizes
 from jaxdec.data.shards import Shards
 from jaxdec.data.streams import Stream, StreamBatches
 from jaxdec.errors import ConfigError, warn
@@ -475,7 +475,8 @@ def _is_named_sets(test: Any, train_batch: Batch) -> bool:
     if hasattr(train_batch, "shape"):  # Each dataset is a single array.
         return True
     shares_keys = isinstance(train_batch, Mapping) and not test.keys().isdisjoint(train_batch)
-    return not shares_keys and not any(hasattr(type(x), "dtype") for x in test.values())
+    has_columns = any(hasattr(type(x), "dtype") and not is_table(x) for x in test.values())
+    return not shares_keys and not has_columns
 
 
 def _read_test(

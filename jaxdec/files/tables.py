@@ -13,6 +13,7 @@ from jaxdec.files import text
 
 SPREADSHEET_ERROR = r"#(DIV/0!|N/A|NAME\?|NULL!|NUM!|REF!|VALUE!)"
 DECIMAL_COMMA = re.compile(r"[-+]?\d+,\d+([eE][-+]?\d+)?")
+_NO_SEPARATOR = "\ud800"  # Decoded text never has this half of a character.
 _TITLE_ROWS = 50  # At most this many rows precede a table's header.
 
 
@@ -58,8 +59,9 @@ def records(
     if repeated := [name for name in header if name and header.count(name) > 1]:
         raise DataError(f"{path} has several columns named {repeated[0]!r}; rename all but one")
     names = [name or f"column {i}" for i, name in enumerate(header, 1)]
-    if dialect["delimiter"] == "\t" and _is_unquoted(path, skipped, len(names)):
-        dialect = {"delimiter": "\t", "quoting": csv.QUOTE_NONE}
+    delimiter = dialect["delimiter"]
+    if delimiter in ("\t", _NO_SEPARATOR) and _is_unquoted(path, skipped, len(names), delimiter):
+        dialect = {"delimiter": delimiter, "quoting": csv.QUOTE_NONE}
     has_bare_ends = functools.cache(lambda: _has_bare_ends(path))  # Few files need this pass.
     with text.opened(path, "") as file:
         for number, cells in _rows(path, file, skipped, **dialect):
@@ -68,7 +70,7 @@ def records(
             if any(map(str.strip, cells[len(names) :])):
                 raise DataError(
                     f"{path}, line {number}: the row has {len(cells)} cells, but the header has "
-                    f"{len(names)} names; put text that contains {dialect['delimiter']!r} in "
+                    f"{len(names)} names; put text that contains {delimiter!r} in "
                     "double quotes"
                 )
             if any("\r" in x for x in cells) and not has_bare_ends():
@@ -85,8 +87,8 @@ def _header(
         options = {separator: _names(split(line, separator)) for separator in ",;\t|"}
         separator, names = max(options.items(), key=lambda x: (is_header(x[1]), len(x[1])))
         if is_header(names):
-            # A table of one column has no separator, and its text may have unquoted commas.
-            delimiter = separator if separator in line else "\t"
+            # A table of one column has no separator, and its text may have unquoted ones.
+            delimiter = separator if separator in line else _NO_SEPARATOR
             is_spaced = f"{delimiter} " in line
             return number, names, {"delimiter": delimiter, "skipinitialspace": is_spaced}
         widest = widest if len(widest) > 1 else list(filter(None, names))
@@ -105,7 +107,7 @@ def _has_bare_ends(path: text.Path) -> bool:
     return any(x[-1] == "\n" and x[-2:] != "\r\n" for x in text.lines(path, ""))
 
 
-def _is_unquoted(path: text.Path, skipped: int, width: int) -> bool:
+def _is_unquoted(path: text.Path, skipped: int, width: int, delimiter: str) -> bool:
     """Returns whether the quotation marks of TSV are just text, as many programs write it.
 
     They are if they are not valid as quoting, or if they join lines that are all rows themselves.
@@ -117,7 +119,7 @@ def _is_unquoted(path: text.Path, skipped: int, width: int) -> bool:
 
     joins = False
     try:
-        for _, cells in _rows(path, text.lines(path, ""), skipped, delimiter="\t"):
+        for _, cells in _rows(path, text.lines(path, ""), skipped, delimiter=delimiter):
             joins |= len(cells) > width or "\t" in "".join(cells)
     except DataError:  # If the text itself is at fault, reading it without quoting fails too.
         return True

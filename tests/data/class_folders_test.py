@@ -195,6 +195,57 @@ def test_12_bits_in_16_keep_their_levels_and_relative_brightness(tmp_path):
         np.testing.assert_array_equal(image, np.dstack([ramp // (16, 32)[label]] * 3))
 
 
+def wide_tiff(pixels, order="<", photometric=2, *, is_planar=False, is_compressed=False):
+    """Encodes uint16 [height, width, channels], with one strip for each plane."""
+    height, width, channels = pixels.shape
+    planes = np.moveaxis(pixels, -1, 0) if is_planar else [pixels]
+    strips = [x.astype(f"{order}u2").tobytes() for x in planes]
+    strips = list(map(zlib.compress, strips)) if is_compressed else strips
+    sizes = list(map(len, strips))
+    tags = {256: [width], 257: [height], 258: [16] * channels, 259: [8 if is_compressed else 1]}
+    tags |= {262: [photometric], 273: 8 + np.cumsum([0, *sizes[:-1]]), 277: [channels]}
+    tags |= {278: [height], 279: sizes, 284: [1 + is_planar]}
+    body, entries = b"".join(strips), b""
+    for tag, values in tags.items():
+        packed = struct.pack(f"{order}{len(values)}I", *values)
+        if len(values) > 1:
+            body, packed = body + packed, struct.pack(f"{order}I", 8 + len(body))
+        entries += struct.pack(f"{order}HHI", tag, 4, len(values)) + packed
+    head = (b"II" if order == "<" else b"MM") + struct.pack(f"{order}HI", 42, 8 + len(body))
+    return head + body + struct.pack(f"{order}H", len(tags)) + entries + bytes(4)
+
+
+def with_its_bits(encoded):
+    bits = appearance.used_bits(encoded, images.check(encoded))
+    return np.asarray(images.decode(appearance.as_shown(encoded, bits)))
+
+
+@pytest.mark.parametrize("bits", [12, 16])
+@pytest.mark.parametrize("order", "<>")
+@pytest.mark.parametrize("is_compressed", [False, True])
+def test_wide_tiffs_keep_their_levels(bits, order, is_compressed):
+    pixels = np.random.default_rng(0).integers(2**bits, size=(4, 5, 3))
+    expected = pixels // 2 ** (bits - 8)
+
+    def levels(*args, **options):
+        return with_its_bits(wide_tiff(*args, is_compressed=is_compressed, **options))
+
+    np.testing.assert_array_equal(levels(pixels, order), expected)
+    np.testing.assert_array_equal(levels(pixels[..., :1], order, 1)[..., 0], expected[..., 0])
+    np.testing.assert_array_equal(levels(pixels[..., :1], order, 0)[..., 0], 255 - expected[..., 0])
+    if is_compressed and bits < 16:
+        with pytest.raises(ValueError, match="Pillow reads only the highest 8"):
+            levels(pixels, order, is_planar=True)
+    else:
+        np.testing.assert_array_equal(levels(pixels, order, is_planar=True), expected)
+
+
+def test_a_ppm_file_with_12_bits_in_16_keeps_its_levels():
+    pixels = np.random.default_rng(0).integers(2**12, size=(4, 5, 3))
+    encoded = b"P6 5 4 65535\n" + pixels.astype(">u2").tobytes()
+    np.testing.assert_array_equal(with_its_bits(encoded), pixels // 16)
+
+
 @pytest.mark.parametrize("size", [(2000, 2), (2, 2000)])
 def test_a_thin_image_can_be_shrunk(size, tmp_path):
     found = data.load("photos", prepare(write(tmp_path / "a", size=size), max_side=64), crop=4)

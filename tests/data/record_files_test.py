@@ -42,6 +42,12 @@ def test_a_table_as_people_save_it(name, content, tmp_path):
     assert read(tmp_path / name) == PAIRS
 
 
+@pytest.mark.parametrize("name", ["a.csv", "a.tsv"])
+def test_a_table_of_one_column_has_no_separator(name, tmp_path):
+    (tmp_path / name).write_text('text\na\tb\n\tc; d, e\t\n"f,\t""g""\nh"\n')
+    assert [text for _, text in read(tmp_path / name)] == ["a\tb", "\tc; d, e\t", 'f,\t"g"\nh']
+
+
 def test_tsv_need_not_be_quoted(tmp_path):
     (tmp_path / "a.tsv").write_text('prompt\tcompletion\n"Hi", I said\t"\n')
     assert read(tmp_path / "a.tsv") == [('"Hi", I said', '"')]

@@ -1,6 +1,9 @@
 """Stores a user's image so that it decodes as it looks: upright, opaque, and with its contrast."""
 
 import io
+import re
+import sys
+from typing import Any
 
 import numpy as np
 from etils import epy
@@ -21,8 +24,9 @@ _TURNS = {
     7: "TRANSVERSE",
     8: "ROTATE_90",
 }
-_PNG_DEPTH = 24  # The position of the bits per channel in a PNG file. The colour type follows.
-_PNG_WIDE_COLOUR = b"\x10\x02", b"\x10\x06"  # RGB and RGBA
+_WIDE_COLOUR = re.compile(r"(RGB[AXa]?|LA|[RGBA]);16[BLN]")  # Pillow's names of such pixel layouts.
+_OTHER_ORDER = {"B": "L", "L": "B", "N": "B" if sys.byteorder == "little" else "L"}
+_WHITE_IS_ZERO = 0  # A value of TIFF's PhotometricInterpretation.
 
 
 def used_bits(encoded: bytes, image: "Image.Image") -> int:
@@ -30,8 +34,9 @@ def used_bits(encoded: bytes, image: "Image.Image") -> int:
 
     `image` is the opened file `encoded`.
     """
-    pixels = _wide_pixels(encoded, image)
-    return 0 if pixels is None else int(pixels[..., :3].max()).bit_length()
+    if (pixels := _wide_pixels(encoded, image)) is None:
+        return 0
+    return max(1, int(pixels[..., :3].max()).bit_length())
 
 
 def as_shown(encoded: bytes, bits: int = 16) -> bytes:
@@ -60,27 +65,63 @@ def orientation(image: "Image.Image") -> int:
         return 1
 
 
-def _wide_pixels(encoded: bytes, image: "Image.Image") -> np.ndarray | None:
-    """Returns [height, width, channels] if the image has 16 bits per channel."""
+def _wide_pixels(encoded: bytes, image: "Image.Image", bits: int = 16) -> np.ndarray | None:
+    """Returns [height, width, channels] if the image has 16 bits per channel.
+
+    Raises:
+      ValueError: Fewer than 16 `bits` are used, and Pillow cannot read the low byte of a colour.
+    """
     if images.has_wide_grey(image):
         return np.asarray(image)[..., np.newaxis]
-    if image.format != "PNG" or not encoded.startswith(_PNG_WIDE_COLOUR, _PNG_DEPTH):
+    if image.format not in ("PNG", "PPM", "TIFF"):
         return None
-    # Pillow keeps only the high byte of a colour, so the other byte order gives the low one.
-    low = Image.open(io.BytesIO(encoded))
-    low.tile = [tile._replace(args=f"{low.mode};16L") for tile in low.tile]
-    return np.asarray(image, np.uint16) << 8 | np.asarray(low)
+    again: Any = Image.open(io.BytesIO(encoded))  # Decoding has removed the tiles of `image`.
+    codec, _, offset, _ = again.tile[0]
+    if codec == "ppm" and again.tile[0].args == ("RGB", 2**16 - 1):
+        values = np.frombuffer(encoded, ">u2", 3 * image.width * image.height, offset)
+        return values.reshape(image.height, image.width, 3)
+    if not _WIDE_COLOUR.fullmatch(layout := _arguments(again.tile[0])[0]):
+        return None
+    # Pillow keeps only the high byte of a colour, so the other byte order gives the low one. That
+    # fails if it chooses the order itself, as for compressed planes, or divides by the opacity.
+    high = np.asarray(image, np.uint16) << 8
+    has_planes = codec == "libtiff" and again.tag_v2.get(ExifTags.Base.PlanarConfiguration) == 2
+    if has_planes or layout.startswith(("LA", "RGBa")):
+        if bits < 16:
+            raise ValueError(
+                f"the images use {bits} of 16 bits, but Pillow reads only the highest 8 of this "
+                "one, so it must be saved as plain RGB or grey"
+            )
+        return high
+    again.tile = list(map(_in_other_order, again.tile))
+    return high | np.asarray(again)
+
+
+def _arguments(tile: Any) -> tuple[Any, ...]:
+    """Returns the layout of a tile's pixels, followed by any other arguments of its decoder."""
+    return tile.args if isinstance(tile.args, tuple) else (tile.args,)
+
+
+def _in_other_order(tile: Any) -> Any:
+    layout, *others = _arguments(tile)
+    swapped = layout[:-1] + _OTHER_ORDER[layout[-1]]
+    return tile._replace(args=(swapped, *others) if others else swapped)
 
 
 def _narrowed(encoded: bytes, image: "Image.Image", bits: int) -> "Image.Image":
     """Converts a 16-bit image to 8 bits, unless decoding would do the same."""
     key = image.info.get("transparency")  # The one colour that is transparent.
-    if (bits == 16 and key is None) or (pixels := _wide_pixels(encoded, image)) is None:
+    # Pillow inverts such a TIFF only if it has at most 8 bits.
+    meaning = getattr(image, "tag_v2", {}).get(ExifTags.Base.PhotometricInterpretation)
+    is_negative = meaning == _WHITE_IS_ZERO
+    is_usual = bits == 16 and key is None and not is_negative
+    if is_usual or (pixels := _wide_pixels(encoded, image, bits)) is None:
         return image
     colours, alpha = pixels[..., :3], pixels[..., 3:] >> 8
     if key is not None:
         alpha = 255 * (colours != key).any(-1, keepdims=True)
-    narrow = np.dstack([colours >> (bits - 8), alpha]).astype(np.uint8)
+    levels = colours >> (bits - 8)
+    narrow = np.dstack([255 - levels if is_negative else levels, alpha]).astype(np.uint8)
     return Image.fromarray(narrow[..., 0] if narrow.shape[-1] == 1 else narrow)
 
 
