@@ -123,6 +123,12 @@ def scan_counts(equation: core.JaxprEqn) -> tuple[int, int]:
     return len(fixed), len(carried)
 
 
+def expanded(equation: core.JaxprEqn) -> core.ClosedJaxpr:
+    """Returns the equations for which a `hijax` object stands."""
+    expand = functools.partial(equation.primitive.to_lojax, **equation.params)
+    return jax.make_jaxpr(expand)(*(v.aval for v in equation.invars))
+
+
 def with_params(equation: core.JaxprEqn, **new: Any) -> core.JaxprEqn:
     """Returns `equation` with new values for some of the parameters that `params_of` lists."""
     if is_hijax(equation):

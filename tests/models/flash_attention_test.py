@@ -13,6 +13,7 @@ from scipy import special
 import jaxdec
 from jaxdec.models import Gpt, Transformer, attention
 from jaxdec.models.gpt import LayerKind
+from jaxdec.trainer import arguments
 from jaxdec.xla import internals
 from jaxdec.xla.calls import determinism
 from jaxdec.xla.gpu import deterministic_attention
@@ -250,6 +251,31 @@ def changes(name, flash_attention, **placement):
 def test_sharded_nodes_train_as_with_xla(name, placement):
     skip_without_masks(name)
     assert_close(changes(name, True, lift="mesh", **placement), changes(name, False), 0.03)
+
+
+@pytest.mark.slow
+@pytest.mark.weekly("packed transformer-*")
+@pytest.mark.parametrize(
+    ("name", "rows", "placement"),
+    [
+        ("scanned, packed", 8, dict(mesh=dict(data=2, model=2), model_parallel="tensor")),
+        ("scanned windows", 8, dict(mesh=dict(data=2))),
+        ("packed transformer", 7, dict(mesh=dict(data=2, model=2))),
+    ],
+)
+def test_sharded_nodes_score_an_own_loss_exactly(name, rows, placement):
+    skip_without_masks(name)
+    model, batches = build(name, dtype="float16")
+    test = jax.tree.map(lambda x: np.concatenate(x)[:rows], batches)
+    train = jax.tree.map(np.concatenate, batches)
+    fields = dict(optimizer=optax.sgd(0.0), nodes=2, batch_size=8, eval_batch=3, lift="mesh")
+    run = arguments.parse(model, loss, train=train, test=test, **fields, **placement).build()
+    evaluation = run.evaluator.create()
+    found = evaluation(*run.program.initial_model())
+    expected = nnx.jit(loss)(build(name, flash_attention=False)[0], test)
+    assert "eval/loss_is_estimate" not in found
+    np.testing.assert_allclose([found["eval/loss"], *found["eval/loss_nodes"]], expected, 2e-3)
+    assert [each.plan.bytes(1) < 100 for each in evaluation.test_sets] == [True]
 
 
 @pytest.mark.slow

@@ -229,11 +229,73 @@ def test_a_custom_kernel_runs_on_batches_and_gives_a_marked_estimate():
     def loss(w, batch):
         x = jnp.asarray(batch["x"])
         call = pallas.pallas_call(double, jax.ShapeDtypeStruct(x.shape, x.dtype), interpret=True)
-        return (call(x) @ w).mean()
+        return (call(x) @ w).mean(), {"without": x.max()}
 
     found = evaluate(loss, test := data(20), eval_batch=10)
     assert found["eval/loss"] == pytest.approx(2 * (test["x"] @ W).mean(), rel=1e-5)
-    assert found["eval/loss_is_estimate"] == 1
+    assert found["eval/without"] == test["x"].max()
+    assert [name for name in found if "estimate" in name] == ["eval/loss_is_estimate"]
+
+
+# What each of two devices computes from its rows, and whether it treats them separately.
+ON_DEVICES = {
+    "product": (lambda x: x @ jnp.eye(3) * 2, True),
+    "position": (lambda x: x * jnp.arange(len(x), dtype="f")[:, None], True),
+    "noise": (lambda x: x + jax.random.normal(KEY, x.shape), True),
+    "device": (lambda x: x * jax.lax.axis_index("rows"), False),
+    "centered": (lambda x: x - x.mean(0, keepdims=True), False),
+    "exchanged": (lambda x: jax.lax.ppermute(x, "rows", [(0, 1), (1, 0)]), False),
+}
+
+
+@pytest.mark.oldest
+@pytest.mark.parametrize("name", ON_DEVICES)
+def test_a_shard_map_is_exact_if_each_device_computes_its_own_rows(name):
+    (f, is_exact), mesh = ON_DEVICES[name], jax.sharding.Mesh(jax.devices()[:2], "rows")
+
+    def loss(w, batch, key=None, train=False):
+        rows, scale = jax.P("rows"), np.linspace(1, 2, len(batch["x"]), dtype="f")[:, None]
+        call = jax.shard_map(lambda x, y: f(x) * y, mesh=mesh, in_specs=rows, out_specs=rows)
+        scores = call(batch["x"], scale) @ w * batch["y"]
+        return scores.mean(), {"mean": scores.mean(), "largest": scores.max()}
+
+    found = evaluate(loss, data(16), eval_batch=3 if is_exact else 4)
+    if is_exact:
+        assert_exact(found, loss, data(16))
+    assert ("eval/mean_is_estimate" in found) != is_exact
+
+
+# Layers on arrays [rows, 4, 4, 2], [rows, 4, 4] and [rows, 4], with the rank of their input.
+LAYERS = {
+    "convolution": (lambda x: nnx.ConvTranspose(2, 2, (3, 3), 2, rngs=nnx.Rngs(0))(x), 4),
+    "pooling": (lambda x: nnx.avg_pool(nnx.max_pool(x, (2, 2)), (2, 2)), 4),
+    "saliency": (jax.grad(lambda x: (nnx.max_pool(x, (2, 2)) ** 2).sum()), 4),
+    "resize": (lambda x: jax.image.resize(x, (len(x), 6, 6, 2), "linear"), 4),
+    "group norm": (lambda x: nnx.GroupNorm(2, 1, rngs=nnx.Rngs(0))(x), 4),
+    "attention": (lambda x: jax.nn.dot_product_attention(x, x, x, is_causal=True), 4),
+    "lstm": (lambda x: nnx.RNN(nnx.LSTMCell(4, 2, rngs=nnx.Rngs(0)))(x), 3),
+    "buckets": (
+        lambda x: jnp.interp(jax.device_put(x), jnp.arange(3.0), jnp.float32([2, 0, 1])),
+        2,
+    ),
+    "embedding": (lambda x: nnx.Embed(2, 3, rngs=nnx.Rngs(0))((x > 0).astype(int)), 2),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.oldest
+def test_ordinary_layers_run_on_batches():
+    def loss(w, batch, key=None, train=False):
+        inputs = {rank: batch["x"][(..., *[0] * (4 - rank))] for rank in (2, 3, 4)}
+        layers = {} if train else LAYERS
+        return w.sum(), {name: abs(f(inputs[rank])).mean() for name, (f, rank) in layers.items()}
+
+    test = {"x": np.random.default_rng(0).normal(size=(50, 4, 4, 2)).astype("f")}
+    with jax.numpy_rank_promotion("allow"):
+        run = build(loss, test, train=test, eval_batch=16)
+        evaluation = run.evaluator.create()
+        assert_exact(evaluation(*run.program.initial_model()), loss, test)
+    assert [each.plan.bytes(1) < 200 for each in evaluation.test_sets] == [True]
 
 
 def with_median(w, batch):

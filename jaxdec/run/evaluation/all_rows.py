@@ -29,7 +29,8 @@ from jaxdec.xla import internals
 from jaxdec.xla.tracing import jaxprs
 from jaxdec.xla.tracing.inlining import open_calls
 
-_KERNELS = ("dot_product_attention_fwd_wrapper", "ffi_call", "pallas_call")
+# The prefixes of the primitives that need the model's devices.
+_ON_DEVICES = ("cudnn_fusion", "dot_product_attention", "ffi_call", "pallas_call", "shard_map")
 
 
 class WrongPlanError(ConfigError):
@@ -112,9 +113,9 @@ class AllRows:
 
     @property
     def kernel(self) -> str | None:
-        """A primitive of the tail that calls an accelerator's kernel, which the host cannot run."""
+        """A primitive of the tail that the host cannot run, such as an accelerator's kernel."""
         names = (each.primitive.name for each in jaxprs.walk(self._tail))
-        return next((name for name in names if name in _KERNELS), None)
+        return next((name for name in names if name.startswith(_ON_DEVICES)), None)
 
     @property
     def divides_rows(self) -> bool:

@@ -96,15 +96,18 @@ class Planner:
         except Exception as error:  # If the loss also fails on a batch, it is raised there.
             failure = f"{type(error).__name__}: {str(error).strip().partition('\n')[0]}"
             return Plans(None, f"the loss fails on all {rows:,} rows at once ({failure})")
-        if any(each.primitive.name == "shard_map" for each in jaxprs.walk(trace.flow.jaxpr.eqns)):
-            return Plans(None, "the model divides its rows among devices by shard_map", trace=trace)
-        if kernel := (whole := AllRows(trace, trace.outputs)).kernel:
-            return Plans(None, f"the model's kernel {kernel} may mix rows", trace=trace)
-        if whole.bytes(models) <= MOST_BYTES:
+
+        def is_possible(plan: AllRows) -> bool:
+            return not plan.kernel and plan.bytes(models) <= MOST_BYTES
+
+        if is_possible(whole := AllRows(trace, trace.outputs)):
             return Plans(whole, trace=trace)
         names: list[str] = []
         for name in sorted(trace.outputs, key=lambda name: name != REPORTED):
-            names += [name] * (AllRows(trace, [*names, name]).bytes(models) <= MOST_BYTES)
+            names += [name] * is_possible(AllRows(trace, [*names, name]))
+        exact = AllRows(trace, names) if names else None
+        if whole.kernel:
+            return Plans(exact, f"the model may mix rows in or before {whole.kernel}", trace=trace)
         reason = (
             f"they or the model mix rows, which on all {rows:,} would take more than "
             f"{MOST_BYTES / 2**30:g} GiB"
@@ -113,7 +116,6 @@ class Planner:
         usual = self._trace(abstract_batch(batch, size))[0] if size < rows else trace
         bytes_per_row = max(1, jaxprs.intermediate_bytes(usual.flow.jaxpr) // size)
         keeps_order = AllRows(trace, trace.outputs.keys() - names).divides_rows
-        exact = AllRows(trace, names) if names else None
         return Plans(exact, reason, bytes_per_row, keeps_order, trace)
 
     def _trace(self, batch: PyTree) -> tuple[Trace, int]:

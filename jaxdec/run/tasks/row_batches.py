@@ -11,7 +11,7 @@ import numpy as np
 from jax.extend import core
 from jax.extend.random import threefry2x32_p
 
-from jaxdec.run.tasks.row_flow import Schedule, Step
+from jaxdec.run.tasks.row_flow import Schedule, Step, row_axes
 from jaxdec.run.tasks.row_links import Cut
 from jaxdec.xla import internals
 from jaxdec.xla.tracing.jaxpr_edit import apply
@@ -42,7 +42,8 @@ class Window(NamedTuple):
         grid = [
             jax.lax.broadcasted_iota("int32", (cut.outer, self.size, inner), i) for i in range(3)
         ]
-        return ((grid[0] * self.rows + grid[1] + self.first) * inner + grid[2]).ravel()
+        row = jax.lax.rem(grid[1] + self.first, np.int32(self.rows))  # See `_shard_map`.
+        return ((grid[0] * self.rows + row) * inner + grid[2]).ravel()
 
     def masked(self, x: jax.Array, cut: Cut, fill: Any) -> jax.Array:
         """Replaces the padding in the batch's part of a variable."""
@@ -82,6 +83,8 @@ def run(schedule: Schedule, window: Window, inputs: Sequence[Any]) -> list[Any]:
 
 def _results(step: Step, window: Window, operands: list[Any]) -> Sequence[Any]:
     equation, name = step.equation, step.equation.primitive.name
+    if name == "pvary":  # `_shard_map` does not track which arrays vary between devices.
+        return operands
     if not any(step.operands + step.results):
         return apply(equation, operands)
     if name == "scan":
@@ -89,6 +92,8 @@ def _results(step: Step, window: Window, operands: list[Any]) -> Sequence[Any]:
     if name == "cond":
         branches = [functools.partial(run, body, window) for body in step.bodies]
         return jax.lax.switch(operands[0], branches, operands[1:])
+    if name == "shard_map":
+        return _shard_map(step, window, operands)
     if any(step.merges):
         return [_reduction(step, window, operands)]
     result, cut = equation.outvars[0], step.results[0]
@@ -119,6 +124,41 @@ def _resized(step: Step, window: Window) -> dict[str, Any]:
         ):
             return {field: cut.shape(params[field], window.rows, window.size)}
     return {}
+
+
+def _shard_map(step: Step, window: Window, operands: list[Any]) -> list[Any]:
+    """Divides the batch among the devices, and pads it if they cannot share it equally.
+
+    The body was traced for one device's share of all rows, so a row's position wraps around there.
+    """
+    equation, [body] = step.equation, step.bodies
+    devices = window.rows // body.flow.rows
+    size = math.ceil(window.size / devices)
+
+    def resized(x: jax.Array, cut: Cut | None, old: int, new: int) -> jax.Array:
+        if cut is None or old == new:
+            return x
+        widths = [(0, n // old * (new - old) * (i == cut.axis), 0) for i, n in enumerate(x.shape)]
+        return jax.lax.pad(x, jnp.zeros((), x.dtype), widths)
+
+    def on_device(first: jax.Array, *own: jax.Array) -> tuple[Any, ...]:
+        # No reduction over the rows leaves the body, so the padding needs no mask.
+        return tuple(run(body, Window(body.flow.rows, size, first[0], jnp.int32(size)), own))
+
+    given = zip(operands, step.operands, strict=True)
+    results = jax.shard_map(
+        on_device,
+        mesh=equation.params["mesh"],
+        in_specs=(jax.P(row_axes(equation, step.operands)), *equation.params["in_specs"]),
+        out_specs=tuple(equation.params["out_specs"]),
+        axis_names=equation.params["newly_manual_axes"],
+        check_vma=False,
+    )(
+        window.first + size * jnp.arange(devices, dtype="int32"),
+        *(resized(x, cut, window.size, size * devices) for x, cut in given),
+    )
+    cuts = zip(results, step.results, strict=True)
+    return [resized(x, cut, size * devices, window.size) for x, cut in cuts]
 
 
 def _scan(step: Step, window: Window, operands: list[Any]) -> list[Any]:

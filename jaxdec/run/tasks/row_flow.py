@@ -1,6 +1,7 @@
 """Follows the rows of a batch through a jaxpr, and plans how to compute it for some of them."""
 
 import collections
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -11,7 +12,7 @@ from jax.extend import core
 from jaxdec.run.tasks.row_links import Cut, links
 from jaxdec.xla import internals
 from jaxdec.xla.tracing.inlining import called, open_calls
-from jaxdec.xla.tracing.jaxprs import bytes_of, inputs_of
+from jaxdec.xla.tracing.jaxprs import axis_names, bytes_of, inputs_of, walk
 
 Cuts = tuple[Cut | None, ...]
 
@@ -21,7 +22,8 @@ class Step(NamedTuple):
 
     Attributes:
       merges: For each result, how the values of several batches combine if it is a reduction.
-      bodies: The schedules of a loop's body or of the branches, if the rows pass through them.
+      bodies: The schedules of the branches, or of the body of a loop or `shard_map`, if the rows
+        pass through them.
       row_column: For a gather in which each row looks up itself, that column of the indices.
     """
 
@@ -101,12 +103,14 @@ class Flow:
         if name == "reshape":
             cut = _reshaped(equation, first, equation.invars[0], equation.outvars[0], self.rows)
             return cut and Step(equation, given, (cut,))
-        if name in ("optimization_barrier", "jaxdec_barrier"):
+        if name in ("device_put", "optimization_barrier", "jaxdec_barrier"):
             return Step(equation, given, given)
         if name == "scan":
             return self._scan(equation, given)
         if name == "cond":
             return None if given[0] else self._cond(equation, given)
+        if name == "shard_map":
+            return self._shard_map(equation, given)
         if (body := called(equation)) is not None:
             flow = self._inner(open_calls(body)[0], given)
             return None if flow._has_mixed_outputs() else Step(equation, given, *flow._outputs())
@@ -208,6 +212,32 @@ class Flow:
                 return Step(equation, (None, *inputs), results, bodies=schedules)
             inputs = after
 
+    def _shard_map(self, equation: Any, given: Cuts) -> Step | None:
+        """Returns a step if each device computes its own rows, without the other devices."""
+        axes, params = row_axes(equation, given), equation.params
+        devices = math.prod(params["mesh"].shape[name] for name in axes)
+        named = (axis_names(each) for each in walk([equation]) if each.primitive.name != "pvary")
+        if self.rows % devices or not all(each.isdisjoint(axes) for each in named):
+            return None
+        body, constants = open_calls(core.ClosedJaxpr(params["jaxpr"], []))
+        # An operand that is divided like the rows, such as a mask, has a part for each of them.
+        inputs = tuple(
+            x or _cut_by(y, axes) for x, y in zip(given, params["in_specs"], strict=True)
+        )
+        while True:
+            flow = Flow(body, [None] * len(constants) + [*inputs], self.rows // devices)
+            results, merges = flow._outputs()
+            if any(merges) or flow._has_mixed_outputs():
+                return None
+            schedule = Schedule(flow, zip(body.outvars, results, strict=True), constants)
+            if (after := _with_parts(inputs, [schedule])) == inputs:
+                break
+            inputs = after
+        specs = zip(inputs + results, (*params["in_specs"], *params["out_specs"]), strict=True)
+        if all(_is_divided(cut, spec, axes) for cut, spec in specs):
+            return Step(equation, inputs, results, bodies=(schedule,))
+        return None
+
     def _inner(self, body: core.Jaxpr, inputs: Cuts) -> "Flow":
         constants = [None] * (len(body.invars) - len(inputs))
         return Flow(body, [*constants, *inputs], self.rows, self._fixes_mixed)
@@ -269,6 +299,28 @@ class Schedule:
             self.bytes += bytes_of([equation.outvars[i]]) if cut and not step else 0
             found[(step or whole).results] = step or whole
         return list(found.values())
+
+
+def row_axes(equation: Any, operands: Cuts) -> tuple[str, ...]:
+    """Returns the mesh axes over which a `shard_map` divides the rows of its first such operand."""
+    pairs = zip(operands, equation.params["in_specs"], strict=True)
+    return next(_mesh_axes(spec, cut.axis) for cut, spec in pairs if cut)
+
+
+def _mesh_axes(spec: jax.P, axis: int) -> tuple[str, ...]:
+    return tuple(jax.tree.leaves(tuple(spec)[axis : axis + 1]))
+
+
+def _cut_by(spec: jax.P, axes: tuple[str, ...]) -> Cut | None:
+    """Returns the cut along the axis of an array that the mesh axes `axes` divide, if any."""
+    return next((Cut(i) for i in range(len(spec)) if axes and _mesh_axes(spec, i) == axes), None)
+
+
+def _is_divided(cut: Cut | None, spec: jax.P, axes: tuple[str, ...]) -> bool:
+    """Returns whether `axes` divide an array into consecutive rows, and only if it has rows."""
+    if cut is None:
+        return set(axes).isdisjoint(jax.tree.leaves(tuple(spec)))
+    return cut == _cut_by(spec, axes) if axes else not _mesh_axes(spec, cut.axis)
 
 
 def _steps(equation: Any, outer: int) -> Iterator[Step]:

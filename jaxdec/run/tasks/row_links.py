@@ -18,7 +18,7 @@ _ELEMENTWISE = """abs acos acosh add add_any and asin asinh atan atan2 atanh bes
     or polygamma population_count pow random_clone random_fold_in random_seed real reduce_precision
     regularized_incomplete_beta rem round rsqrt select_n sharding_constraint shift_left
     shift_right_arithmetic shift_right_logical sign sin sinh sqrt square stop_gradient sub tan tanh
-    threefry2x32 xor zeta jaxdec_keep_sharding"""
+    threefry2x32 xor zeta jaxdec_keep_sharding layout_constraint mulhi pvary"""
 # How the results of some rows and of the others combine, for a reduction over the rows.
 _MERGES = {
     "reduce_sum": "sum",
@@ -105,8 +105,9 @@ def _pad(equation: Any) -> Iterator[Link]:
 
 def _window(equation: Any) -> Iterator[Link]:
     names, params = ("window_dimensions", "window_strides", "base_dilation"), equation.params
+    sizes = [params[name] for name in names if name in params]
     return _in_place(
-        equation, lambda i: all(params[x][i] == 1 for x in names) and not any(params["padding"][i])
+        equation, lambda i: all(x[i] == 1 for x in sizes) and not any(params["padding"][i])
     )
 
 
@@ -210,7 +211,10 @@ _RULES: dict[str, Callable[[Any], Iterator[Link]]] = {
     **dict.fromkeys(("squeeze", "reduce"), _without("dimensions")),
     **dict.fromkeys(("slice", "dynamic_slice", "tile"), _slice),
     **dict.fromkeys([f"reduce_window{x}" for x in ("", "_sum", "_max", "_min")], _window),
-    **dict.fromkeys([f"scatter{x}" for x in ("", "-add", "-mul", "-min", "-max")], _scatter),
+    **dict.fromkeys(
+        [f"scatter{x}" for x in ("", "-add", "-sub", "-mul", "-min", "-max")], _scatter
+    ),
+    **dict.fromkeys(("select_and_gather_add", "select_and_scatter_add"), _window),
     "broadcast_in_dim": _broadcast,
     "conv_general_dilated": _convolution,
     "dot_general": _dot,

@@ -11,7 +11,7 @@ from jaxdec.xla import internals
 _CALLS = {
     **dict.fromkeys(("closed_call", "custom_jvp_call", "custom_vjp_call"), "call_jaxpr"),
     "custom_vmap_call": "call",
-    "jit": "jaxpr",
+    **dict.fromkeys(("composite", "jit"), "jaxpr"),
 }
 
 
@@ -27,15 +27,18 @@ def inline(closed: core.ClosedJaxpr) -> tuple[core.Jaxpr, list[Any]]:
 
 
 def open_calls(closed: core.ClosedJaxpr) -> tuple[core.Jaxpr, list[Any]]:
-    """Like `inline`, but also opens checkpoints and functions with custom derivatives."""
+    """Like `inline`, but also opens checkpoints, custom derivatives and JAX's `hijax` objects."""
     return _inlined(closed, called)
 
 
 def called(equation: core.JaxprEqn) -> core.ClosedJaxpr | None:
     """Returns the body of an equation that `open_calls` opens, or None for any other."""
     name = "jaxpr" if internals.is_checkpoint(equation) else _CALLS.get(equation.primitive.name)
-    body = None if name is None else internals.params_of(equation)[name]
-    return body if body is None or hasattr(body, "consts") else core.ClosedJaxpr(body, [])
+    if name is None:
+        is_own = internals.is_hijax(equation) and not internals.is_users_hijax(equation)
+        return internals.expanded(equation) if is_own else None
+    body = internals.params_of(equation)[name]
+    return body if hasattr(body, "consts") else core.ClosedJaxpr(body, [])
 
 
 def _inlined(

@@ -19,7 +19,7 @@ _BODIES = {
     primitives.cond_p: "branches",
 }
 # These primitives are bound to functions, and not to the jaxprs that their equations hold.
-_BOUND_TO_FUNCTIONS = "closed_call", "custom_jvp_call", "custom_vjp_call"
+_BOUND_TO_FUNCTIONS = "closed_call", "custom_jvp_call", "custom_vjp_call", "shard_map"
 
 
 def bodies_of(equation: core.JaxprEqn) -> list[core.Jaxpr]:
