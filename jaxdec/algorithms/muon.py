@@ -74,11 +74,7 @@ def muon(
       >>> step(jnp.ones((4, 2, 3))).shape
       (4, 2, 3)
     """
-    blocks.check_momentum(momentum=momentum)
-    blocks.check_not_negative(weight_decay=weight_decay)
-    adam = _adam(learning_rate, weight_decay, decay)
-    choice = Choice(None, matrix_axes)
-    inner = _partition(choice, adam, learning_rate, momentum, weight_decay, dtype)
+    inner = local_muon(learning_rate, momentum, weight_decay, decay, matrix_axes, dtype)
     return blocks.with_clipping_and_l2(decentralize(inner, gossip, order), 0.0, clip_norm)
 
 
@@ -152,6 +148,53 @@ def muon_adamw(
       >>> [f"{update[0, 0]:.1f}" for update in updates.values()]
       ['-1.5', '-0.1']
     """
+    inner = local_muon_adamw(
+        learning_rate,
+        momentum,
+        weight_decay,
+        decay,
+        matrix_axes,
+        dtype,
+        b1=b1,
+        b2=b2,
+        adam_for=adam_for,
+        adam_scale=adam_scale,
+        embedding_scale=embedding_scale,
+    )
+    return blocks.with_clipping_and_l2(decentralize(inner, gossip, order), 0.0, clip_norm)
+
+
+def local_muon(
+    learning_rate: optax.ScalarOrSchedule,
+    momentum: float = 0.95,
+    weight_decay: float = 0.0,
+    decay: blocks.Decay | None = None,
+    matrix_axes: str = "",
+    dtype: str | None = None,
+) -> optax.GradientTransformation:
+    """Returns the optimizer of `muon`, without gossip and clipping."""
+    blocks.check_momentum(momentum=momentum)
+    blocks.check_not_negative(weight_decay=weight_decay)
+    adam = _adam(learning_rate, weight_decay, decay)
+    choice = Choice(None, matrix_axes)
+    return _partition(choice, adam, learning_rate, momentum, weight_decay, dtype)
+
+
+def local_muon_adamw(
+    learning_rate: optax.ScalarOrSchedule,
+    momentum: float = 0.95,
+    weight_decay: float = 0.0,
+    decay: blocks.Decay | None = None,
+    matrix_axes: str = "",
+    dtype: str | None = None,
+    *,
+    b1: float = 0.9,
+    b2: float = 0.999,
+    adam_for: str = EMBEDDINGS_AND_HEADS,
+    adam_scale: float = 1.0,
+    embedding_scale: float = 1.0,
+) -> optax.GradientTransformation:
+    """Returns the optimizer of `muon_adamw`, without gossip and clipping."""
     blocks.check_momentum(momentum=momentum, b1=b1, b2=b2)
     blocks.check_not_negative(
         weight_decay=weight_decay, adam_scale=adam_scale, embedding_scale=embedding_scale
@@ -176,8 +219,13 @@ def muon_adamw(
         leaves, structure = jax.tree.flatten(updates)
         return jax.tree.unflatten(structure, map(scale, matrices.names(updates), leaves)), state
 
-    scaled = optax.GradientTransformation(inner.init, update_fn)
-    return blocks.with_clipping_and_l2(decentralize(scaled, gossip, order), 0.0, clip_norm)
+    return optax.GradientTransformation(inner.init, update_fn)
+
+
+LOCAL_MUON: dict[str, Callable[..., optax.GradientTransformation]] = {
+    "muon": local_muon,
+    "muon_adamw": local_muon_adamw,
+}
 
 
 class Chosen(NamedTuple):

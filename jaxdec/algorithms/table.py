@@ -21,7 +21,7 @@ from jaxdec.algorithms.deep_squeeze import deep_squeeze
 from jaxdec.algorithms.dsgd_ac import dsgd_ac
 from jaxdec.algorithms.gradient_tracking import gradient_tracking
 from jaxdec.algorithms.momentum_tracking import momentum_tracking
-from jaxdec.algorithms.muon import muon, muon_adamw
+from jaxdec.algorithms.muon import LOCAL_MUON, muon, muon_adamw
 from jaxdec.algorithms.qg_dmsgd import qg_dmsgd
 from jaxdec.algorithms.relay_sgd import relay_sgd
 from jaxdec.algorithms.sgp import sgp
@@ -320,7 +320,7 @@ def default_of(name: str, field: str) -> Any:
 
 
 def counterpart(name: str, options: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Returns the arguments of `allreduce` that select an algorithm's optimizer, if it has that.
+    """Returns the arguments of `allreduce` that select an algorithm's SGD or Adam, if it has one.
 
     Args:
       name: The algorithm's name.
@@ -333,6 +333,8 @@ def counterpart(name: str, options: Mapping[str, Any]) -> dict[str, Any] | None:
     if name not in TABLE or TABLE[name].counterpart is None:
         return None
     optimizer = options.get("optimizer") or TABLE[name].counterpart
+    if optimizer in LOCAL_MUON:
+        return None
     if optimizer in ("adamw", "lamb"):
         return {"optimizer": optimizer}
     momentum = options.get("momentum")

@@ -322,7 +322,10 @@ FIELDS: dict[str, tuple[object, str]] = {
         "'top_k', 'random_k', 'int8', or None for no compression (choco, deep_squeeze).",
     ),
     "algorithm.keep": (float, "Fraction of the entries that top_k and random_k send."),
-    "algorithm.optimizer": (str, "'momentum', 'lars', 'lamb' or 'adamw' (allreduce)."),
+    "algorithm.optimizer": (
+        str,
+        "'momentum', 'lars', 'lamb', 'adamw', 'muon' or 'muon_adamw' (allreduce).",
+    ),
     "algorithm.delayed": (
         bool,
         "Average gradients one step late, so that in int4 the transfers overlap with the whole "

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from ml_collections import ConfigDict
 
 from jaxdec import errors
+from jaxdec.algorithms import table
 from jaxdec.config import factories, random_graphs
 from jaxdec.config.defaults import default_config
 from jaxdec.distributed import engine_table
@@ -83,8 +84,13 @@ def _of_results(config: ConfigDict) -> _Unread:
         yield method, ["topology.lazy"], "remove it, because the tree's weights are not used"
     if config.algorithm.name == factories.OWN:
         yield "your own algorithm", ["algorithm.order"], "pass it to algorithms.decentralize there"
-    elif config.local_steps is not None:
+    elif config.local_steps is not None and not _has_usual_order(config):
         yield "a run with local steps", ["algorithm.order"], "remove it, since they do not gossip"
+
+
+def _has_usual_order(config: ConfigDict) -> bool:
+    name = config.algorithm.name
+    return name in table.BUILTIN and config.algorithm.order == table.default_of(name, "order")
 
 
 def _of_graph(config: ConfigDict) -> _Unread:

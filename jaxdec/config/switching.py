@@ -8,6 +8,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import topology
 from jaxdec.algorithms import outer, table
+from jaxdec.algorithms.muon import LOCAL_MUON
 from jaxdec.config.defaults import USUAL_GRAPH
 from jaxdec.errors import ConfigError
 
@@ -33,6 +34,9 @@ def keep_optimizer(config: ConfigDict, before: Mapping[str, Any], given: Collect
     if now.name != "allreduce" or name == "allreduce" or {"optimizer", "momentum"} & set(given):
         return
     if now.optimizer is not None:
+        return
+    if name in LOCAL_MUON:
+        now.optimizer = name
         return
     if (wanted := table.counterpart(name, now.to_dict())) is None:
         raise ConfigError(

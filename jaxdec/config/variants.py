@@ -9,6 +9,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import algorithms
 from jaxdec.algorithms import scaling, table
+from jaxdec.algorithms.muon import LOCAL_MUON
 from jaxdec.config import communication, validate
 from jaxdec.config.completion import with_overrides
 from jaxdec.config.defaults import default_config
@@ -96,7 +97,9 @@ def with_gossip(config: ConfigDict) -> ConfigDict:
     if config.algorithm.name != "allreduce":
         return config
     algorithm = {"name": "decentralized_adamw", "optimizer": None, "delayed": None}
-    if config.algorithm.optimizer not in ("adamw", "lamb"):
+    if config.algorithm.optimizer in LOCAL_MUON:
+        algorithm.update(name=config.algorithm.optimizer, l2=None)
+    elif config.algorithm.optimizer not in ("adamw", "lamb"):
         algorithm.update(name="awc_dmsgd", l2=None)
     return with_one_peer(with_overrides(config, algorithm=algorithm, wire_dtype="bfloat16"))
 

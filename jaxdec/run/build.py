@@ -155,7 +155,7 @@ def build(
     shared = _shared_evaluations(model.objective, memo)
     run = Run(config, task, program, run_data, rebuild, shared=shared)
     run = _with_hierarchy(run, model.specs, devices, host_of)
-    if settings.algorithm.name in muon_run.NAMES:
+    if muon_run.name_of(settings.algorithm):
         run = run.with_program(algorithm=muon_run.for_model(run.program.algorithm, model.objective))
     run = balance.with_given_shares(run)
     if trains and isinstance(given_model, sources.EachNode):

@@ -7,20 +7,25 @@ from collections.abc import Iterator
 
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.matrices import NO_MATRIX
-from jaxdec.algorithms.muon import EMBEDDINGS_AND_HEADS, Choice, Chosen
+from jaxdec.algorithms.muon import EMBEDDINGS_AND_HEADS, LOCAL_MUON, Choice, Chosen
 from jaxdec.config import factories
 from jaxdec.config.settings import AlgorithmSettings
 from jaxdec.errors import first_few
 from jaxdec.run.optimizer.algorithm import Algorithm
 from jaxdec.run.tasks.objective import Objective
 
-NAMES = ("muon", "muon_adamw")
 _SHOWN = 12  # Kinds of parameters in a line.
 
 
+def name_of(settings: AlgorithmSettings) -> str | None:
+    """Returns "muon" or "muon_adamw" if that is the algorithm, or an all-reduce's optimizer."""
+    name = settings.options.get("optimizer") if settings.name == "allreduce" else settings.name
+    return name if name in LOCAL_MUON else None
+
+
 def choice(settings: AlgorithmSettings) -> Choice:
-    """Returns how one of the algorithms in `NAMES` chooses between Muon and Adam."""
-    default = None if settings.name == "muon" else EMBEDDINGS_AND_HEADS
+    """Returns how an algorithm with Muon chooses between Muon and Adam."""
+    default = None if name_of(settings) == "muon" else EMBEDDINGS_AND_HEADS
     options = settings.options
     return Choice(options.get("adam_for", default), options.get("matrix_axes", ""))
 
@@ -46,7 +51,7 @@ def for_model(algorithm: Algorithm, objective: Objective) -> Algorithm:
 def describe(algorithm: Algorithm, params: PyTree) -> Iterator[str]:
     """Yields a line each on the parameters of Muon and of Adam, if the algorithm has both."""
     named = algorithm.settings.algorithm
-    if named.name not in NAMES:
+    if name_of(named) is None:
         return
     chosen = choice(named)(params)
     muon = f"Muon in {named.options['dtype']}" if "dtype" in named.options else "Muon"
