@@ -12,7 +12,7 @@ from jaxdec.errors import ConfigError
 from jaxdec.loop.curves import measure
 from jaxdec.studies import conditions, criteria, tables
 from jaxdec.studies.layout import TableLayout
-from jaxdec.studies.outcome import BYTES, RATE, Outcome, status, usable
+from jaxdec.studies.outcome import BEST, BYTES, LAST, RATE, Outcome, status, usable
 from jaxdec.studies.tuning import MethodResult
 
 with epy.lazy_imports():
@@ -75,9 +75,8 @@ def scores(rows: Rows, metric: str, title: str, sign: int | None) -> tuple[Quant
     gaps = tables.estimates({name: np.multiply(x, scale) for name, x in paired.items()}, "+")
     for (name, j), own in paired.items():
         gaps[name, j] += f" ({len(own)} paired)" * (0 < len(own) < len(finals[name]))
-    is_estimated = any(
-        is_estimate(metric, run.metrics) for row in rows.values() for run in row.runs
-    )
+    plain = metric.removeprefix(LAST).removeprefix(BEST)
+    is_estimated = any(is_estimate(plain, run.metrics) for row in rows.values() for run in row.runs)
     title += " (%)" * (scale == 100) + " (estimate)" * is_estimated
     score = Quantity(title, texts, best, is_score=True)
     return score, Quantity("minus first", gaps, is_score=True)

@@ -195,11 +195,15 @@ def test_a_language_model_has_an_exact_perplexity_in_constant_memory(fields):
     for each in loss, jaxdec.make_loss():
         found = evaluate(each, tokens(13), model, train=tokens(8), eval_batch=5)
         assert found["eval/perplexity"] == pytest.approx(expected, 1e-3)
-    [[small], [large]] = (
-        build(loss, tokens(n), model, train=tokens(8)).evaluator.create().test_sets
-        for n in (1000, 10_000)
-    )
-    assert small.plan.bytes(1) == large.plan.bytes(1) < 100
+
+    def memory(rows):
+        evaluator = build(loss, tokens(rows), model, train=tokens(8), eval_batch=50).evaluator
+        [each], compiled = evaluator.create().test_sets, evaluator.lower()["node scores"].compile()
+        return each.plan.bytes(1), compiled.memory_analysis().temp_size_in_bytes
+
+    on_host, on_device = memory(1000)
+    assert on_host < 100
+    assert memory(10_000) == (on_host, on_device)
 
 
 def test_real_rows_reveal_a_wrong_rule(monkeypatch, capsys):
@@ -307,6 +311,7 @@ def test_an_estimate_is_marked_in_the_summary_and_in_tables(tmp_path, monkeypatc
     monkeypatch.setattr(plans, "MOST_BYTES", 100)
     fields = dict(train=data(8), test=data(50), nodes=2, batch_size=4, steps=2, eval_batch=10)
     fields |= dict(variants={"Ours": dict(optimizer=optax.sgd(0.1))}, seeds=1, eval_every=1)
+    fields |= dict(validation=data(10), callbacks=[jaxdec.KeepBest()])
     study = jaxdec.compare(W, with_median, workdir=tmp_path, **fields)
     assert capsys.readouterr().err.count("except loss, are estimates from batches, because") == 1
     summary = json.loads(next(tmp_path.rglob("summary.json")).read_text())
@@ -319,6 +324,9 @@ def test_an_estimate_is_marked_in_the_summary_and_in_tables(tmp_path, monkeypatc
         "test median of nodes (estimate)",
     ]
     assert study.table[0]["eval/median_is_estimate"] == 1
+    for name in ("table.md", "table.tex", "table.csv"):
+        study.save(tmp_path / name, y="last/eval/median")
+        assert "estimate" in (tmp_path / name).read_text(), name
 
 
 def test_only_stored_scores_that_are_not_plain_means_count_as_outdated():

@@ -178,6 +178,17 @@ def test_the_training_log_pools_microbatches_steps_and_nodes(fields, request, mo
     assert_close({k: x[-1] for k, x in found.items() if np.ndim(x)}, last, "train/{}_nodes")
 
 
+def test_the_training_log_counts_classes_that_most_batches_lack():
+    def weighted_f1(xp, x):
+        true, said = (xp.floor(k * x)[:, None] % 40 == xp.arange(40)[None] for k in (20, 20.5))
+        f1 = 2 * (true & said).sum(0) / xp.maximum(true.sum(0) + said.sum(0), 1)
+        return (f1 * true.sum(0)).sum() / len(x)
+
+    # The mean counts of a batch are below 1, where the guard against 0 would change the formula.
+    history = fit(lambda w, b: (w * b["x"].mean(), {"f1": weighted_f1(jnp, b["x"])})).history
+    assert history["train/f1"][30] == pytest.approx(weighted_f1(np, DATA["x"]), 1e-4)
+
+
 def test_a_perplexity_follows_the_weighted_loss():
     def loss(w, batch):
         count = batch["y"].sum()
