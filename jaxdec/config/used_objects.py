@@ -1,32 +1,34 @@
 """Describes a function, or any other object, by the code and the values that it can reach.
 
 It does for objects in memory what `used_code` does for files. Comments, docstrings, a function's
-name and its place in a file do not count. Installed code counts by its name.
+name and its place in a file do not count. Installed code counts by its name, and an object of an
+installed class by all that `pickle` would save of it.
 
 >>> def above(limit):
 ...     return lambda x: x > limit
->>> is_same(stored(describe(above(1))), describe(above(1)))
-True
->>> is_same(stored(describe(above(1))), describe(above(2)))
-False
+>>> before, now = describe(above(1)), describe(above(2))
+>>> [variable(path) for path in now if now[path].digest != before[path].digest]
+['variable limit']
 """
 
 import argparse
 import collections
+import copyreg
 import dataclasses
 import dis
 import enum
 import functools
 import hashlib
+import itertools
 import numbers
 import pathlib
-import re
+import pickle
 import sys
-import time
 import types
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Hashable, Iterator, Mapping
 from typing import Any, NamedTuple
 
+import flax.ids
 import jax
 import numpy as np
 from ml_collections import ConfigDict
@@ -36,16 +38,34 @@ from jaxdec.config import syntax, user_modules
 from jaxdec.data import indexed
 
 Path = tuple[str, ...]  # The names of the variables, attributes and items that lead to a value.
-Description = dict[Path, str]  # A hash of each value, without the parts that have their own path.
 Parts = tuple[object, dict[str, Any]]  # What a value is, and its parts by name.
+KEYS = "keys"  # The part of a dict that has the order of its keys.
 
-_LISTED, _SAMPLED = 32, 1000  # A longer collection has one hash, of at most this many items.
+_LISTED = 32  # The items of a longer collection have no paths of their own.
+_DEPTH = 500
 _ENTRIES = 2**20  # The most entries of a data source's array that count.
 _PLAIN = numbers.Number, str, bytes, types.NoneType, types.EllipsisType, np.generic, np.dtype
-_PLAIN += range, slice, enum.Enum, pathlib.PurePath, re.Pattern  # type: ignore[assignment]
+_PLAIN += range, slice, enum.Enum, pathlib.PurePath  # type: ignore[assignment]
 _COLLECTIONS = dict, list, tuple, set, frozenset, collections.deque
 _RECORDS = argparse.Namespace, types.SimpleNamespace
-_STARTED = {clock: clock() for clock in (time.monotonic, time.perf_counter)}
+_PICKLED = frozenset({str, bytes, int, float, bool, types.NoneType, list, tuple, dict})
+
+
+class Value(NamedTuple):
+    """One value that an object reaches.
+
+    Attributes:
+      digest: Its hash, without the parts that have their own path, or None if it has none.
+      is_code: Whether it is a function, a class or a module.
+      places: What identifies its variable, and the value if that can change, in this process.
+    """
+
+    digest: str | None
+    is_code: bool
+    places: frozenset[Hashable]
+
+
+Description = dict[Path, Value]
 
 
 class _Module(NamedTuple):
@@ -55,99 +75,179 @@ class _Module(NamedTuple):
     names: frozenset[str]
 
 
+class _Shared(NamedTuple):
+    """A global or enclosed variable, which several functions may use."""
+
+    place: Hashable
+    value: Any
+
+
 def describe(root: object) -> Description:
-    """Describes all that `root` reaches. Other than arrays, installed objects count by type."""
-    return _Walk(is_source=False).describe(root)
+    """Describes all that `root` reaches."""
+    return _Walk().describe(root)
 
 
 def of_source(source: object) -> str | None:
     """Returns a hash of a data source's code and settings, or None if it may hide some of them."""
-    walk = _Walk(is_source=True)
-    found = walk.describe(source)
-    return None if walk.has_hidden else _hash(sorted(found.items()))
+    try:
+        return _Walk(is_whole=True, samples_arrays=True).digest(source)
+    except Exception:  # See `_Walk.describe`.
+        return None
 
 
-def without_state(before: Description, after: Description) -> Description:
-    """Leaves out what has changed while the object was used, such as a counter or a list."""
-    changed = {path for path in before if before[path] != after.get(path)}
-    is_state = {path: any(path[: i + 1] in changed for i in range(len(path))) for path in before}
-    return {path: x for path, x in before.items() if not is_state[path]}
+def variable(path: Path) -> str:
+    """Names the innermost variable on a path, with its attributes, for a message."""
+    starts = [i for i, name in enumerate(path) if name.startswith(("global ", "cell "))]
+    first, *rest = path[max(starts, default=0) :] or [""]
+    attributes = "".join(itertools.takewhile(lambda name: name.startswith("."), rest))
+    if starts:
+        return f"variable {first.partition(' ')[2]}{attributes}"
+    if own := "".join(name for name in path if name.startswith(".")):
+        return f"attribute {own[1:]}"
+    return "its arguments" if {"defaults", "keywords", "args"} & {*path} else "its code"
 
 
-def stored(description: Description) -> dict[str, str]:
-    """Returns a description for a file. Its paths are hashed too, since keys may be private."""
-    return {_hash(path): x for path, x in description.items()}
-
-
-def is_same(saved: Mapping[str, str], now: Description) -> bool:
-    """Returns whether an object still has all that a result of `stored` lists."""
-    return saved.items() <= stored(now).items()
+def short_hash(content: object) -> str:
+    """Returns a hash of the text of `content`."""
+    return hashlib.sha256(repr(content).encode()).hexdigest()[:16]
 
 
 class _Walk:
-    """Visits each object once. With `is_source`, it also enters installed objects."""
+    """Visits each object once.
 
-    def __init__(self, *, is_source: bool):
-        self._is_source, self.has_hidden = is_source, False
+    An installed object or a long collection gets one hash, from another walk that `is_whole`.
+    """
+
+    def __init__(self, *, is_whole: bool = False, samples_arrays: bool = False):
+        self._is_whole, self._samples_arrays = is_whole, samples_arrays
         self._seen: dict[object, tuple[Path, object]] = {}  # It keeps the ids from being reused.
 
-    def describe(self, root: object, start: Path = ()) -> Description:
-        found, pending = {}, collections.deque([(start, root)])
+    def digest(self, root: object) -> str:
+        return short_hash([(path, x.digest) for path, x in self.describe(root).items()])
+
+    def describe(self, root: object) -> Description:
+        found, pending = {}, collections.deque[tuple[Path, _Shared]]([((), _Shared(None, root))])
         while pending:
-            path, x = pending.popleft()
-            label, parts = self._once(x, path)
-            found[path] = _hash(label)  # A call may add attributes, and the others still count.
-            own = [((*path, name), parts[name]) for name in sorted(parts)]
-            if len(own) > _LISTED and issubclass(type(x), _COLLECTIONS):
-                found[path] = _hash([label, *(self.describe(part, where) for where, part in own)])
-            else:
-                pending += own
+            path, (place, x) = pending.popleft()
+            try:
+                (label, parts), is_code = self._once(x, path)
+                digest = short_hash(label)
+            except Exception:  # Objects refuse to be pickled with all kinds of errors.
+                if self._is_whole:
+                    raise
+                digest, parts, is_code = None, {}, False
+            is_fixed = is_code or issubclass(type(x), (*_PLAIN, tuple, frozenset))
+            found[path] = Value(digest, is_code, frozenset([place] if is_fixed else [place, id(x)]))
+            for name, part in sorted(parts.items()):
+                shared = part if type(part) is _Shared else _Shared((id(x), name), part)
+                pending.append(((*path, name), shared))
         return found
 
-    def _once(self, x: Any, path: Path) -> Parts:
+    def _once(self, x: Any, path: Path) -> tuple[Parts, bool]:
+        """Takes a value apart, and also returns whether it is code."""
+        if len(path) > _DEPTH:
+            raise RecursionError
         if issubclass(type(x), _PLAIN):
-            return "a time" if _is_time(x) else repr(x), {}
+            return (repr(x), {}), False
         is_installed = issubclass(type(x), type) and not _is_own(x)
         if not (is_installed or type(x) in (tuple, frozenset)):  # Python may share equal tuples.
             key = x if type(x) is _Module else id(x)
             if (first := self._seen.setdefault(key, (path, x))[0]) != path:
-                return first, {}
-        return _of_code(x) or self._of_data(x)
+                return (first, {}), False
+        return (code, True) if (code := _of_code(x)) else (self._of_data(x), False)
 
     def _of_data(self, x: Any) -> Parts:
         kind = type(x)
-        if issubclass(kind, np.ndarray | jax.Array):
-            return (x.shape, str(x.dtype), self._content(x)), {}
+        is_tensor = hasattr(kind, "__dlpack__") and hasattr(kind, "__array__")
+        if (is_tensor or issubclass(kind, jax.Array)) and not issubclass(kind, np.ma.MaskedArray):
+            return self._of_array(x)
         if issubclass(kind, ConfigDict):  # A workdir compares the run's own config by its rules.
             return "config", {} if "check_workdir" in x else {"": x.to_dict()}
-        is_own, attributes = _is_own(kind), dict(getattr(x, "__dict__", {}))
+        if kind is flax.ids.FlaxId:  # It only counts the Linen modules that a process has created.
+            return "object", {"class": kind}
+        attributes = _attributes(x)
         parts: dict[str, Any] = {"class": kind}
-        if dataclasses.is_dataclass(kind):
-            attributes |= {f.name: getattr(x, f.name, None) for f in dataclasses.fields(kind)}
-        if is_own or self._is_source or dataclasses.is_dataclass(kind) or kind in _RECORDS:
-            slots = [
-                name for name, y in vars(kind).items() if type(y) is types.MemberDescriptorType
-            ]
-            attributes |= {name: getattr(x, name, None) for name in slots if is_own}
+        is_open = _is_own(kind) or dataclasses.is_dataclass(kind) or kind in _RECORDS
+        if is_open:
             parts |= {f".{name}": each for name, each in attributes.items()}
         if issubclass(kind, _COLLECTIONS):
-            return len(x), parts | _items(x)
-        if "__wrapped__" in attributes:  # Such as a jitted function.
-            parts[".__wrapped__"] = attributes["__wrapped__"]
-        elif len(parts) == 1 and not jax.tree_util.all_leaves([x]):
-            parts["leaves"] = jax.tree.leaves(x)
-        elif len(parts) == 1 and not is_own and (callable(x) or issubclass(kind, Iterable)):
-            self.has_hidden = True
-        return "object", parts
+            if len(x) <= _LISTED:
+                return len(x), parts | _items(x)
+        elif "__wrapped__" in attributes:  # Such as a jitted function.
+            return "object", parts | {".__wrapped__": attributes["__wrapped__"]}
+        elif is_open:
+            return "object", parts
+        if not self._is_whole:
+            return _whole(x), parts
+        return _of_long(x, parts) if issubclass(kind, _COLLECTIONS) else _reduced(x)
 
-    def _content(self, x: Any) -> bytes | None:
-        if isinstance(x, jax.Array) and (x.is_deleted() or not x.is_fully_addressable):
+    def _of_array(self, x: Any) -> Parts:
+        if not self._samples_arrays and getattr(x, "nbytes", 0) > indexed.SCANNED_BYTES:
+            raise OverflowError  # It may be a file that takes hours to read.
+        values = np.asarray(jax.random.key_data(x) if isinstance(x, jax.Array) and is_key(x) else x)
+        shape, values = values.shape, np.atleast_1d(values)
+        values = values[:: 1 + values.size // _ENTRIES] if self._samples_arrays else values
+        if values.dtype.hasobject:
+            return shape, {"items": values.tolist()}
+        return (shape, str(values.dtype), hashlib.sha256(values.tobytes()).digest()), {}
+
+
+def _whole(x: object) -> str:
+    return _Walk(is_whole=True).digest(x)
+
+
+def _attributes(x: Any) -> dict[str, Any]:
+    found = dict(getattr(x, "__dict__", {}))
+    bases = (each for each in type(x).__mro__ if "__slots__" in vars(each))
+    members = (item for each in bases for item in vars(each).items())
+    names = [name for name, y in members if type(y) is types.MemberDescriptorType]
+    if dataclasses.is_dataclass(type(x)):
+        names += [field.name for field in dataclasses.fields(x)]
+    return found | {name: getattr(x, name, None) for name in names}
+
+
+def _reduced(x: Any) -> Parts:
+    """Takes an object apart as `pickle` does."""
+    reduce = copyreg.dispatch_table.get(type(x))  # type: ignore[attr-defined]
+    found = reduce(x) if reduce else x.__reduce_ex__(4)
+    if isinstance(found, str):  # The name of a global.
+        return found, {}
+    listed = (list(each) if isinstance(each, Iterator) else each for each in found)
+    return "reduced", {str(i): each for i, each in enumerate(listed)}
+
+
+def _of_long(collection: Any, parts: dict[str, Any]) -> Parts:
+    """Lets `pickle` hash the numbers and strings of a collection, which is many times faster."""
+    hashed, others = hashlib.sha256(), list[object]()
+
+    def persistent_id(x: object) -> int | None:
+        if type(x) in _PICKLED:
             return None
-        x = np.atleast_1d(np.asarray(jax.random.key_data(x) if is_key(x) else x))
-        x = x[:: 1 + x.size // _ENTRIES] if self._is_source else indexed.sample_rows(x)
-        if x.dtype.hasobject:
-            x = np.array([each for each in x.flat if isinstance(each, _PLAIN)], str)
-        return hashlib.sha256(x.tobytes()).digest()
+        others.append(x)
+        return 0
+
+    pickler = pickle.Pickler(types.SimpleNamespace(write=hashed.update), 4)
+    pickler.persistent_id = persistent_id  # type: ignore[method-assign,assignment]
+    pickler.fast = True  # Otherwise it matters which equal strings are one object.
+    is_set = isinstance(collection, set | frozenset)
+    items = collection.items() if isinstance(collection, dict) else collection
+    pickler.dump(sorted(map(_text, items)) if is_set else list(items))
+    return hashed.digest(), parts | {str(i): x for i, x in enumerate(others)}
+
+
+def _items(collection: Any) -> dict[str, Any]:
+    if isinstance(collection, dict):
+        keys = list(map(_text, collection))
+        pairs = sorted(zip(keys, collection.values(), strict=True), key=lambda pair: pair[0])
+        return {f"{i} {key}": x for i, (key, x) in enumerate(pairs)} | {KEYS: repr(keys)}
+    is_set = isinstance(collection, set | frozenset)
+    return {
+        str(i): x for i, x in enumerate(sorted(collection, key=_text) if is_set else collection)
+    }
+
+
+def _text(x: object) -> str:
+    return repr(x) if isinstance(x, _PLAIN) else _whole(x)
 
 
 def _of_code(x: Any) -> Parts | None:
@@ -161,7 +261,7 @@ def _of_code(x: Any) -> Parts | None:
     if kind is types.GeneratorType and x.gi_frame is not None:
         return _of_function(x.gi_code, x.gi_frame.f_globals, dict(x.gi_frame.f_locals))
     if kind is _Module:
-        return "module", _variables(vars(x.module), x.names, x.names)
+        return "module", _with_modules(_globals(vars(x.module), x.names), x.names)
     if issubclass(kind, types.ModuleType):
         return x.__name__, {}
     if issubclass(kind, type):
@@ -179,7 +279,7 @@ def _of_code(x: Any) -> Parts | None:
 
 
 def _of_function(code: types.CodeType, scope: Mapping[str, Any], parts: dict[str, Any]) -> Parts:
-    steps = list(_instructions(code))
+    steps = _steps(code)
     names = frozenset(x for name, x in steps if "ATTR" in name or name == "LOAD_METHOD")
     used = {x for name, x in steps if name in ("LOAD_GLOBAL", "LOAD_NAME", "STORE_GLOBAL")}
     # A module that the function imports may not have been loaded yet, so its file counts.
@@ -188,48 +288,40 @@ def _of_function(code: types.CodeType, scope: Mapping[str, Any], parts: dict[str
     modules += [f"{module}.{member}" for module in modules for member in members]
     sources = user_modules.imported("\n".join(f"import {name}" for name in modules))
     files = sorted(syntax.digest(syntax.parse(text)) for _, text in sources.values())
-    scope_parts = {f"global {name}": x for name, x in _variables(scope, used, names).items()}
-    return (steps, files), _variables(parts, parts, names) | scope_parts
+    parts = parts | {f"global {name}": x for name, x in _globals(scope, used).items()}
+    return (steps, files), _with_modules(parts, names)
 
 
-def _instructions(code: types.CodeType) -> Iterator[tuple[str, Any]]:
-    yield "arguments", code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+@functools.lru_cache(1024)
+def _steps(code: types.CodeType) -> list[tuple[str, Any]]:
+    found: list[tuple[str, Any]] = [
+        ("arguments", code.co_varnames[: code.co_argcount + code.co_kwonlyargcount])
+    ]
     for each in dis.get_instructions(code):
         if isinstance(each.argval, types.CodeType):
-            yield from _instructions(each.argval)
+            found += _steps(each.argval)
         elif isinstance(each.argval, frozenset):
-            yield each.opname, sorted(map(repr, each.argval))
+            found.append((each.opname, sorted(map(repr, each.argval))))
         elif each.opname not in ("NOP", "EXTENDED_ARG"):
-            yield each.opname, each.argval
+            found.append((each.opname, each.argval))
+    return found
 
 
-def _variables(
-    scope: Mapping[str, Any], used: Collection[str], read: frozenset[str]
-) -> dict[str, Any]:
-    """Returns the `used` variables. Of the user's modules, the attributes that are `read` count."""
-    found = {name: scope[name] for name in used if name in scope}
-    modules = {k: x for k, x in found.items() if issubclass(type(x), types.ModuleType)}
-    return found | {k: _Module(x, read) for k, x in modules.items() if _is_own_module(x)}
+def _globals(scope: Mapping[str, Any], used: Collection[str]) -> dict[str, _Shared]:
+    return {name: _Shared((id(scope), name), scope[name]) for name in used if name in scope}
 
 
-def _closure(function: types.FunctionType) -> dict[str, Any]:
+def _closure(function: types.FunctionType) -> dict[str, _Shared]:
     cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-    return {f"cell {name}": x.cell_contents for name, x in cells if " empty>" not in repr(x)}
+    filled = ((name, x) for name, x in cells if " empty>" not in repr(x))
+    return {f"cell {name}": _Shared(id(x), x.cell_contents) for name, x in filled}
 
 
-def _items(collection: Any) -> dict[str, Any]:
-    def text(x: object) -> str:
-        return repr(x) if isinstance(x, _PLAIN) else type(x).__name__
-
-    if isinstance(collection, dict):
-        pairs = sorted(collection.items(), key=lambda pair: text(pair[0]))
-        return {f"{i} {text(key)}": x for i, (key, x) in _spaced(pairs)}
-    is_set = isinstance(collection, set | frozenset)
-    return {str(i): x for i, x in _spaced(sorted(collection, key=text) if is_set else collection)}
-
-
-def _spaced(items: Collection[Any]) -> list[tuple[int, Any]]:
-    return list(enumerate(list(items)[:: 1 + len(items) // _SAMPLED]))
+def _with_modules(parts: Mapping[str, Any], read: frozenset[str]) -> dict[str, Any]:
+    """Returns `parts`. Of the user's modules among them, the attributes that are `read` count."""
+    values = {name: x.value if type(x) is _Shared else x for name, x in parts.items()}
+    modules = {name: x for name, x in values.items() if issubclass(type(x), types.ModuleType)}
+    return {**parts, **{name: _Module(x, read) for name, x in modules.items() if _is_own_module(x)}}
 
 
 def _is_own(kind: type) -> bool:
@@ -245,15 +337,3 @@ def _is_own_module(module: types.ModuleType) -> bool:
     folders = getattr(vars(module).get("__spec__"), "submodule_search_locations", None)
     path = vars(module).get("__file__") or next(iter(folders or ()), None)
     return module.__name__ == "__main__" or bool(path and not user_modules.is_installed(path))
-
-
-def _is_time(x: object) -> bool:
-    """Returns whether a value is a reading of a clock, which an unchanged program never repeats."""
-    if type(x) is not float or round(x, 3) == x:
-        return False
-    since_start = (max(start - 3600, 60) < x <= clock() for clock, start in _STARTED.items())
-    return abs(x - time.time()) < 1e7 or any(since_start)
-
-
-def _hash(content: object) -> str:
-    return hashlib.sha256(repr(content).encode()).hexdigest()[:16]

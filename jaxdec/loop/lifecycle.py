@@ -290,7 +290,7 @@ def _context(store: Store, console: Console, record: CallbackRecord | None) -> I
             records, earlier = earlier_history.inherited(run, store.source.folder, start)
             log.inherit(records)
         if record is not None and "callbacks" in earlier:
-            record.resume(earlier)
+            record.resume(record.match(earlier)[0])
         if callbacks := run.task.callbacks:
             runner = CallbackRunner(
                 callbacks, run.evaluator, folder, log, checkpoints.steps, record

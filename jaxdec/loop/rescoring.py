@@ -12,7 +12,7 @@ from jaxdec.config.task import Lines
 from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.identity import saved as fingerprint
 from jaxdec.loop import scoring_changes
-from jaxdec.loop.callbacks import EarlyStopping, KeepBest, Progress, watched
+from jaxdec.loop.callbacks import Callback, EarlyStopping, KeepBest, Progress, watched
 from jaxdec.loop.curves import Record
 from jaxdec.loop.data_order import DataOrder
 from jaxdec.loop.reporting import callback_record
@@ -25,6 +25,7 @@ from jaxdec.loop.reporting.metrics import (
     RunLog,
     history_of,
     logged_by_callbacks,
+    read_records,
     with_nan,
     with_null,
     write_records,
@@ -45,7 +46,8 @@ def score_again(store: Store, plan: Plan) -> None:
     """Sets the store's records and summary, and saves them. All processes call this.
 
     Raises:
-      ConfigError: A new callback would have stopped the run, or kept an earlier model.
+      ConfigError: A new callback would have stopped the run, or kept an earlier model, or a file
+        of the user's is in the way.
     """
     run, folder, step = store.run, store.folder, store.summary["steps"]
     assert folder is not None
@@ -55,37 +57,58 @@ def score_again(store: Store, plan: Plan) -> None:
     state, evaluation = start.state, run.evaluator.create()
     if run.program.recalibrate_batches:
         DataOrder(run.data, step, start.position).skip_used()
-    scores = {k: x for k, x in evaluate(run, evaluation, state).items() if k.startswith("eval/")}
+    record, known = CallbackRecord(run), plan.scores
+    record.resume([Entry(**each) if each else None for each in plan.earlier])
+    scores = evaluate(run, evaluation, state, known and with_nan(known["final"]))
+    scores = {name: x for name, x in scores.items() if name.startswith("eval/")}
     log.history, others = _without_last_scores(list(map(with_nan, plan.records)), step)
     log.evaluation(step, others | scores)
 
-    # Of asynchronous workers, only the first calls the callbacks.
-    callbacks = run.task.callbacks * (run.processes.is_first or not run.settings.traits.has_workers)
-    record, before_callbacks = CallbackRecord(run), len(log.history)
-    runner = CallbackRunner(callbacks, run.evaluator, None, log, record=record)
-    if run.task.callbacks:
+    before_callbacks = len(log.history)
+    runner = CallbackRunner(_called(run, plan), run.evaluator, None, log, record=record)
+    if any(plan.calls):
         weights = run.program.node_weights(state)
         mean = functools.partial(evaluation.mean_model, *state.evaluated, weights)
         runner(step, mean, nodes=RunningNodes(run.program, state))
-    check = functools.partial(_check_decisions, run, folder, plan, record.entries, log.history)
-    has_new_best = run.processes.on_first(check, ConfigError)
-    record.settle()
-    store.records = _with_first_values(log.history, before_callbacks)
-    store.summary = _summary(plan, log, store.records)
-    if plan.first["has_best"] and not has_new_best:
-        store.summary |= _best_scores(runner, store.read_best(folder), store.records, step)
-
+    trained_best = store.read_best(folder) if plan.first["has_best"] else None
+    records = _with_first_values(log.history, before_callbacks)
     lines = {name: x for name, x in scores.items() if isinstance(x, Lines)}
+
+    def check() -> bool:
+        is_earlier = trained_best is not None and trained_best.step != step
+        has_new_best = _check_decisions(run, folder, plan, record.entries, log.history, is_earlier)
+        record.settle()
+        new = [None if old else x for old, x in zip(plan.earlier, record.entries, strict=True)]
+        scoring_changes.refuse_state(folder, record.state_in_scores(new))
+        _check_files(run, folder, plan, records, lines)
+        return has_new_best
+
+    has_new_best = run.processes.on_first(check, ConfigError)
+    store.records, store.summary = records, _summary(plan, log, records)
+    if not has_new_best:
+        store.summary |= _best_scores(runner, trained_best, records, step, known and known["best"])
+    record.settle()
+    content = record.to_json() | (known["record"] if known else {})
     kept = runner.best if has_new_best else None
-    store.on_each_disk(lambda: _save(store, plan, record, lines, kept), CheckpointError)
+    store.on_each_disk(lambda: _save(store, plan, content, lines, kept), CheckpointError)
 
 
-def evaluate(run: Run, evaluation: Evaluation, state: TrainState) -> dict[str, Any]:
-    """Returns the test metrics of a state, and its `Task.scores`."""
+def evaluate(
+    run: Run, evaluation: Evaluation, state: TrainState, known: Record | None = None
+) -> dict[str, Any]:
+    """Returns the test metrics of a state, and its `Task.scores`, unless these are `known`."""
     with device_memory.explaining_evaluation(run.evaluator):
         scores = evaluation(*state.evaluated, int(state.step), run.program.node_weights(state))
     with device_memory.explaining_function("scores"):
-        return scores | run.evaluator.final_scores(evaluation, state)
+        return scores | (run.evaluator.final_scores(evaluation, state) if known is None else known)
+
+
+def _called(run: Run, plan: Plan) -> list[Callback]:
+    """Returns the callbacks, with one that does nothing in the place of those that are skipped."""
+    if run.settings.traits.has_workers and not run.processes.is_first:
+        return []  # Of asynchronous workers, only the first calls them.
+    pairs = zip(run.task.callbacks, plan.calls, strict=True)
+    return [callback if is_called else lambda _: None for callback, is_called in pairs]
 
 
 def _without_last_scores(records: Sequence[Record], step: int) -> tuple[list[Record], Record]:
@@ -110,7 +133,12 @@ def _with_first_values(records: Sequence[Record], count: int) -> list[Record]:
 
 
 def _check_decisions(
-    run: Run, folder: storage.Path, plan: Plan, entries: Sequence[Entry], records: Sequence[Record]
+    run: Run,
+    folder: storage.Path,
+    plan: Plan,
+    entries: Sequence[Entry],
+    records: Sequence[Record],
+    has_earlier_best: bool,
 ) -> bool:
     """Returns whether a new callback has kept the final model, and refuses its other decisions.
 
@@ -137,8 +165,45 @@ def _check_decisions(
             differs = bool(steps) and (entry.keeps or entry.stopped_at is not None)
         if differs:
             scoring_changes.refuse(folder, entry, "it is new or edited, and needs earlier models")
+        if entry.keeps and has_earlier_best:
+            scoring_changes.refuse(folder, entry, "it would replace the best model of training")
         has_new_best |= entry.keeps
     return has_new_best
+
+
+def _check_files(
+    run: Run,
+    folder: storage.Path,
+    plan: Plan,
+    records: Sequence[Record],
+    lines: Mapping[str, Lines],
+) -> None:
+    """Refuses to overwrite a file that no earlier scoring has written."""
+    paths = _plots(folder, records) - _drawn_plots(folder) if run.draws_plots else set()
+    if plan.score_names is not None and run.settings.model_name is None:
+        names = {name.removeprefix("eval/") for name in lines} - set(plan.score_names)
+        paths |= {folder / f"{name}.txt" for name in names}
+    if taken := sorted(str(path) for path in paths if path.exists()):
+        raise ConfigError(
+            f"scoring the run in {folder} again would overwrite {taken[0]}; move that file away, "
+            "or rename the metric"
+        )
+
+
+def _plots(folder: storage.Path, records: Sequence[Record]) -> set[storage.Path]:
+    """Returns those files in plots/ that have the name of a curve in a log."""
+    if not (files := list(folder.glob("plots/*.png"))):
+        return set()
+    from jaxdec.loop.reporting import plots  # It takes a second, and a study's runs have no plots.
+
+    stems = plots.of_curves(records).keys()
+    return {path for path in files if path.stem in stems}
+
+
+def _drawn_plots(folder: storage.Path) -> set[storage.Path]:
+    """Returns the plots that jaxdec has drawn of a workdir's log."""
+    is_drawn = (folder / "plots/consensus_distance.png").exists()
+    return _plots(folder, read_records(folder)) if is_drawn else set()
 
 
 def _stops(callback: EarlyStopping, history: Mapping[str, dict[int, Any]], step: int) -> bool:
@@ -159,9 +224,16 @@ def _summary(plan: Plan, log: RunLog, records: Sequence[Record]) -> dict[str, An
 
 
 def _best_scores(
-    runner: CallbackRunner, kept: best.Best | None, records: Sequence[Record], step: int
+    runner: CallbackRunner,
+    kept: best.Best | None,
+    records: Sequence[Record],
+    step: int,
+    of_task: Record | None,
 ) -> dict[str, Any]:
-    """Returns the summary's entry with those scores of a kept model that the log lacks."""
+    """Returns the summary's entry with those scores of a kept model that the log lacks.
+
+    `of_task` has its `Task.scores`, if they are known.
+    """
     if kept is None or kept.step == step:
         return {}
     known = {name for name, values in history_of(records).items() if kept.step in values}
@@ -170,13 +242,15 @@ def _best_scores(
         for name, x in runner.evaluate(kept).items()
         if name.startswith("eval/") and not name.endswith(OF_NODES) and name not in known
     }
-    return {BEST_SCORES: with_null(scores | runner.final_scores(kept))}
+    return {
+        BEST_SCORES: with_null(scores | (runner.final_scores(kept) if of_task is None else of_task))
+    }
 
 
 def _save(
     store: Store,
     plan: Plan,
-    record: CallbackRecord,
+    callbacks: Mapping[str, Any],
     lines: Mapping[str, Lines],
     kept: best.Best | None,
 ) -> None:
@@ -187,13 +261,15 @@ def _save(
         return
     storage.write_whole(folder / scoring_changes.FIRST, json.dumps(plan.first))
     workdir.write_json(folder / callback_record.FILE, scoring_changes.INCOMPLETE)
-    write_records(folder / "metrics.jsonl", store.records)
-    for name, each in lines.items():
-        each.save(folder, name)
-    outdated = [folder / workdir.TRAINING_LOSS, *folder.glob("plots/*.png")]
+    # The consensus distance goes last, since it shows that the other plots are jaxdec's.
+    plots = sorted(_drawn_plots(folder), key=lambda path: path.stem == "consensus_distance")
+    outdated = [folder / workdir.TRAINING_LOSS, *plots]
     with storage.as_checkpoint_error(f"removing the former scores in {folder}"):
         for path in outdated + [folder / best.FILE] * (not plan.first["has_best"]):
             path.unlink(missing_ok=True)
+    write_records(folder / "metrics.jsonl", store.records)
+    for name, each in lines.items():
+        each.save(folder, name)
     if kept is not None:
         best.write(folder, kept)
         best.finish(folder)
@@ -201,4 +277,4 @@ def _save(
     workdir.record_source(folder, store.run.config)
     content = workdir.read_or_empty(folder / fingerprint.FILE) | plan.identity
     fingerprint.write(folder, json.dumps(content))
-    storage.write_whole(folder / callback_record.FILE, json.dumps(record.to_json()))
+    storage.write_whole(folder / callback_record.FILE, json.dumps(callbacks))

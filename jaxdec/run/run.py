@@ -33,6 +33,7 @@ class Run:
       draws_plots: Whether the finished run saves plots in its workdir.
       shared: A memo that runs with the same model and loss fill in for each other.
       is_ongoing: Whether it belongs to a study that has runs left to train.
+      score_names: The names that `Task.scores` has returned so far.
     """
 
     config: ConfigDict
@@ -43,6 +44,7 @@ class Run:
     draws_plots: bool = True
     shared: dict[Any, Any] = dataclasses.field(default_factory=dict, repr=False)
     is_ongoing: bool = False
+    score_names: set[str] = dataclasses.field(default_factory=set, repr=False)
 
     @property
     def settings(self) -> Settings:
@@ -57,7 +59,14 @@ class Run:
     @functools.cached_property
     def evaluator(self) -> Evaluator:
         """Scores the models."""
-        scores = None if self.task.scores is None else changes.noting(self.task.scores)
+        if self.task.scores is None:
+            return Evaluator(self.program, self.data, None, self.shared)
+        function, names = changes.noting(self.task.scores), self.score_names
+
+        def scores(model: Any) -> dict[str, Any]:
+            names.update(map(str, found := function(model)))
+            return found
+
         return Evaluator(self.program, self.data, scores, self.shared)
 
     @functools.cached_property

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import threading
 from unittest import mock
 
 import jax
@@ -12,6 +13,7 @@ from flax import nnx
 
 import jaxdec
 from jaxdec import storage
+from jaxdec.config.task import Lines
 from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.loop import lockstep
 from tests import ROOT
@@ -140,10 +142,100 @@ def test_an_interrupted_scoring_is_repeated(trained, folder):
 
 
 @pytest.mark.usefixtures("plots")
-def test_the_plots_follow(tmp_path):
+def test_the_plots_follow_and_the_users_files_stay(tmp_path):
     fit(tmp_path)
+    own = [tmp_path / "plots/samples.png", tmp_path / "notes.txt"]
+    for path in own:
+        path.write_text("mine")
     again(tmp_path, squared(other=1))
     assert {"other.png", "error.png"} & {x.name for x in tmp_path.glob("plots/*")} == {"other.png"}
+    with pytest.raises(ConfigError, match=r"would overwrite .*samples\.png"):
+        again(tmp_path, squared(samples=1))
+    with pytest.raises(ConfigError, match=r"would overwrite .*notes\.txt"):
+        again(tmp_path, squared(other=1), scores=lambda _: {"notes": Lines(["a"])})
+    assert [path.read_text() for path in own] == ["mine", "mine"]
+
+
+def test_scores_that_read_a_callbacks_state_keep_their_values(tmp_path):
+    def script(call, loss, power=1, decay=0.5):
+        average = 0.0
+
+        def collect(progress):
+            nonlocal average
+            average = decay * average + (1 - decay) * float(progress.model)
+
+        scores = lambda _: {"average": average**power}  # noqa: E731
+        return call(tmp_path, loss, callbacks=[collect], scores=scores).summary
+
+    # The scores come before the last call of the callbacks.
+    expected = sum(0.5 ** (6 - i) * (1 - 0.8 ** (2 * i)) for i in range(1, 6))
+    assert script(fit, squared())["eval/average"] == pytest.approx(expected)
+    for loss in squared(error=1), squared(error=2):
+        summary = script(again, loss)
+        assert "eval/error" in summary
+        assert summary["eval/average"] == pytest.approx(expected)
+    with pytest.raises(ConfigError, match=r"scores, which need .* state \(variable average\)"):
+        script(again, loss, power=2)
+    with pytest.raises(ConfigError, match=r"collect, whose state scores need .*variable decay"):
+        script(again, loss, decay=0.9)
+
+
+def test_new_scores_cannot_read_the_state_of_a_new_callback(folder):
+    seen = []
+    with pytest.raises(ConfigError, match=r"need a callback's state \(variable seen\)"):
+        again(folder, callbacks=[lambda p: seen.append(1)], scores=lambda _: {"n": len(seen)})
+
+
+def test_scores_are_compared_exactly_or_computed_again(tmp_path, capsys):
+    def run(references, held=None):
+        def scores(_):
+            references.sort()
+            return {"sum": sum(references) + 0 * (held is None)}
+
+        total = fit(tmp_path, scores=scores, verbose=True).summary["eval/sum"]
+        return total, capsys.readouterr().out.partition("has already finished; ")[2].strip()
+
+    assert run(rows := [2, 1] * 2000)[0] == 6000
+    assert run(rows) == run([2, 1] * 2000) == (6000, "nothing to do")
+    changed = "scoring it again; changed: scores (variable {})"
+    assert run([2, 1] * 1999 + [2, 5]) == (6004, changed.format("references"))
+    run([1], threading.Lock())
+    assert run([1], threading.Lock()) == (1, changed.format("held cannot be hashed"))
+
+
+def test_a_silent_callback_costs_nothing_and_an_unchanged_one_is_not_called(tmp_path):
+    def timer(start, steps):
+        def write(progress):
+            steps.append(progress.step)
+            (tmp_path / "steps").write_text(f"{len(steps)} since {start}")
+
+        return write
+
+    fit(tmp_path, callbacks=[timer(1.5, [])])
+    before = files(tmp_path)
+    for callbacks in [timer(2.5, [])], []:
+        again(tmp_path, callbacks=callbacks)
+        assert files(tmp_path) == before
+    again(tmp_path, squared(error=2), callbacks=[timer(3.5, [])])
+    assert (tmp_path / "steps").read_text() == "6 since 1.5"
+
+
+def test_only_the_code_of_some_callbacks_is_compared(tmp_path, capsys):
+    def logging(held, factor):
+        return lambda p: p.log({"w": factor * p.model * bool(held)})
+
+    def steps(callback):
+        return list(fit(tmp_path, callbacks=[callback]).history["w"])
+
+    whole = steps(logging(threading.Lock(), 1))
+    assert steps(logging(threading.Lock(), 1)) == whole
+    assert "of callback <lambda> (variable held cannot be hashed)" in capsys.readouterr().err
+    saved = json.loads((path := tmp_path / "callbacks.json").read_text())
+    del saved["callbacks"][0]["state"]
+    path.write_text(json.dumps(saved))
+    assert steps(logging(1, 1)) == whole
+    assert "(an earlier version of jaxdec has recorded it)" in capsys.readouterr().err
+    assert steps(logger("w")) == [12]
 
 
 def test_a_callback_that_has_decided_belongs_to_the_training(tmp_path):
@@ -155,6 +247,9 @@ def test_a_callback_that_has_decided_belongs_to_the_training(tmp_path):
         "EarlyStopping.*edited or removed": {"callbacks": [LOGGERS[0], other, keep]},
         "KeepBest.*edited or removed": {"callbacks": [LOGGERS[0], stop]},
         "EarlyStopping.*watches eval/w": {"callbacks": [logger("eval/w", -1), stop, keep]},
+        "KeepBest.*would replace the best": {
+            "callbacks": [LOGGERS[0], stop, keep, jaxdec.KeepBest("eval/w", "max")]
+        },
         "KeepBest.*watches eval/loss": {"test": X},
         "KeepBest.*watches eval/validation/loss": {"test": {"": 0.6 * X, "validation": X}},
     }.items():
