@@ -50,6 +50,12 @@ def change(old: Description, new: Description) -> str | None:
     return None if all(are_same) else PRECISION if any(are_same) else found
 
 
+def of_arrays(arrays: Sequence[np.ndarray]) -> Description:
+    """Describes the values of some arrays."""
+    shapes, found = _hash([x.shape for x in arrays]), list(map(digests.digest, arrays))
+    return {"operations": shapes, "exact": "", "floats": [], "arrays": found}
+
+
 def _ordered_change(old: Description, new: Description) -> str | None:
     if old["operations"] != new["operations"]:
         return "its operations"

@@ -25,7 +25,7 @@ from jaxdec.data import sources
 from jaxdec.data.dataset import ArrayExamples, EvenlySpaced
 from jaxdec.distributed import job_file
 from jaxdec.errors import ConfigError, first_few, print_warning
-from jaxdec.identity import record
+from jaxdec.identity import package, record
 from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.run import Run
 from jaxdec.workdir import stored, workdir
@@ -137,6 +137,8 @@ def _describe_inputs(config: ConfigDict) -> dict[str, Any]:
     """Describes this process's config (without file paths), package versions and JAX settings."""
     fields = by_dotted_name(serialization.fields_of(config))
     versions = {name: importlib.metadata.version(name) for name in PACKAGES}
+    if config.check_workdir:
+        versions["jaxdec's source"] = package.digest()
     return {
         "config": unflatten_dict(
             {name: value for name, value in fields.items() if name not in OWN + FILES}, sep="."

@@ -17,7 +17,7 @@ from jaxdec.config.completion import with_overrides
 from jaxdec.config.settings import Settings, resolve
 from jaxdec.data import digests, partition, sources
 from jaxdec.data.normalize import columns
-from jaxdec.identity import descriptions, own_modules, traces, weights
+from jaxdec.identity import built_in, descriptions, own_modules, package, traces, weights
 from jaxdec.identity.descriptions import Description
 from jaxdec.run.evaluation.evaluate import logged_prefix
 from jaxdec.run.program import Program
@@ -57,6 +57,8 @@ class Identity:
       initial: A digest of the initial weights, or one for each node that has its own.
       frozen: A digest of the frozen weights.
       rules: The version of the rules by which the run computes its metrics.
+      package: The source of jaxdec that has last trained or scored the run, if it is known.
+      built_in: The descriptions of what that source does in the run.
     """
 
     code: Code | None = None
@@ -74,6 +76,8 @@ class Identity:
     options: dict[str, Any] = dataclasses.field(default_factory=dict)
     reader: str | None = None
     rules: int = 0
+    package: dict[str, Any] | None = None
+    built_in: Code | None = None
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> "Identity":
@@ -134,15 +138,19 @@ def describe_code(
     code: Code = {"training": traces.describe_optimizers(run.program, on)}
     if run.settings.model_name is not None:
         return code
-    parts, batch = run.settings.accumulate if on else 1, columns(run.program.batches[0])
-    micro = {name: [x.shape[0] // parts, *x.shape[1:]] for name, x in batch.items() if x.ndim}
-    shapes = Identity(like).batch_shapes or micro
+    shapes = Identity(like).batch_shapes or _shapes(run, run.settings.accumulate if on else 1)
     trained, metrics = traces.describe_training(run.program, shapes, run.shared, on)
     return {
         "training": {traces.LOSS: trained} | code["training"],
         "metrics": {"training metrics": metrics | {"prefix": "train/"}},
         "evaluation": _evaluations(run, (like or {}).get("evaluation", {}), on, own_tests),
     }
+
+
+def _shapes(run: Run, parts: int) -> traces.Shapes:
+    """Returns the shapes of one of the `parts` of a node's batch."""
+    batch = columns(run.program.batches[0])
+    return {name: [x.shape[0] // parts, *x.shape[1:]] for name, x in batch.items() if x.ndim}
 
 
 def run_identity(run: Run, like: Identity, *, is_finished: bool = False) -> Identity:
@@ -179,7 +187,19 @@ def run_identity(run: Run, like: Identity, *, is_finished: bool = False) -> Iden
     if run.config.task.source is not None and run.config.task.file != task.OBJECTS:
         source = own_modules.Code().digests(run.config)
         found = dataclasses.replace(found, source=source, reader=_reader(run))
+    if run.processes.is_first:
+        found = _with_package(found, run, like, is_finished)
     return dataclasses.replace(found, nodes=settings.nodes, graphs=graphs_of(settings), rules=RULES)
+
+
+def _with_package(found: Identity, run: Run, like: Identity, is_finished: bool) -> Identity:
+    now = package.describe()
+    if is_finished and not package.is_edited(like.package, now):  # Nothing would be compared.
+        return dataclasses.replace(found, package=like.package, built_in=like.built_in)
+    former = (like.built_in or {}).get("training", {}).get(built_in.LOSS, {}).get("inputs")
+    shapes = former or _shapes(run, run.settings.accumulate)
+    described = built_in.describe(run, shapes, found.data.get("train"))
+    return dataclasses.replace(found, package=now, built_in=described)
 
 
 def _reader(run: Run) -> str | None:
@@ -224,7 +244,7 @@ def differences(old: Identity, new: Identity, *, may_swap: bool = False) -> list
         text = f"JAX's option {name} ({old.options[name]}, now {new.options[name]})"
         found.append(Difference("precision" if name == _PRECISION else "training", text))
     found += (x for x in _code_differences(old, new) if x.is_known or not has_same_source(old, new))
-    return [*found, *_weight_differences(old, new)]
+    return [*found, *_built_in_differences(old, new), *_weight_differences(old, new)]
 
 
 def has_same_source(old: Identity, new: Identity) -> bool:
@@ -247,6 +267,19 @@ def _code_differences(old: Identity, new: Identity) -> Iterator[Difference]:
         for name in dict.fromkeys([*now, *before]):
             if found := _difference(old, new, part, name, before.get(name), now.get(name)):
                 yield found._replace(curves=_curves(part, before.get(name), now.get(name)))
+
+
+def _built_in_differences(old: Identity, new: Identity) -> Iterator[Difference]:
+    """Yields what an edit of jaxdec has changed, among the things with the same inputs."""
+    if not (old.built_in and new.built_in and package.is_edited(old.package, new.package)):
+        return
+    for part, described in new.built_in.items():
+        for name, now in described.items():
+            before = old.built_in.get(part, {}).get(name, {})
+            is_comparable = before.get("inputs") == now.get("inputs")
+            if change := is_comparable and descriptions.change(before, now):
+                found = _unless_moved(old, new, part, name, f"{change}, after an edit of jaxdec")
+                yield found._replace(curves=_curves(part, before, now))
 
 
 def _difference(

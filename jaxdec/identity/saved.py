@@ -16,7 +16,7 @@ from jaxdec import storage
 from jaxdec.config.settings import Settings
 from jaxdec.distributed import job_file
 from jaxdec.errors import CheckpointError, ConfigError, first_few, print_warning
-from jaxdec.identity import own_modules, record
+from jaxdec.identity import own_modules, package, record
 from jaxdec.identity.own_modules import Code
 from jaxdec.identity.record import Difference, Identity
 from jaxdec.migration import corrections
@@ -33,6 +33,7 @@ FILE = "fingerprint.json"
 
 _SHOWN = 3  # The most differences that a message lists.
 _ENDS_RUN = ("training", "frozen")
+_NOTHING_FOUND = "the run is used, because no change of its training was found"
 
 
 class _WorkdirCopies(Protocol):
@@ -109,6 +110,7 @@ def check_finished(run: Run, folder: storage.Path, store: _WorkdirCopies) -> Fin
             )
         if found:
             print_warning(f"{folder} is reused, although jaxdec cannot compare the {listed(found)}")
+        package.tell_edit(old.package, _NOTHING_FOUND)
         return vars(old), vars(new), goes_on
 
     old, new, goes_on = run.processes.on_first(decide, ConfigError)
@@ -151,6 +153,7 @@ def check_unfinished(
                 print_warning(
                     f"{folder} continues, although jaxdec cannot compare the {listed(unknown)}"
                 )
+            package.tell_edit(old.package, _NOTHING_FOUND)
         if any(x.part in ("weights", "frozen") for x in known):
             new = new.with_weights_of(old)  # The checkpoint comes from those.
         is_linen = isinstance(run.program.model.adapter, LinenAdapter)
@@ -169,6 +172,7 @@ def check_graphs(settings: Settings, folder: storage.Path) -> None:
     if settings.check_workdir and old.code is not None:
         new = dataclasses.replace(old, nodes=settings.nodes, graphs=record.graphs_of(settings))
         refuse(folder, [x for x in record.differences(old, new) if x.is_known])
+        package.tell_edit(old.package, "only a command that builds the run checks its training")
 
 
 def write(folder: storage.Path, content: str | None) -> None:

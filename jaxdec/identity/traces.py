@@ -147,7 +147,7 @@ def _describe_loss(
 def describe_initializer(initialize: Callable[[], PyTree]) -> Description:
     """Describes the function that creates a model's weights."""
     graph = ValueGraph()
-    return _attempt(lambda: graph.describe(graph.add(jax.make_jaxpr(initialize)())))
+    return attempt(lambda: graph.describe(graph.add(jax.make_jaxpr(initialize)())))
 
 
 def describe_optimizers(program: Program, on: Topology | None = None) -> dict[str, Description]:
@@ -159,7 +159,7 @@ def describe_optimizers(program: Program, on: Topology | None = None) -> dict[st
 
     def describe(algorithm: Algorithm, on: Topology | None, *, is_outer: bool) -> Description:
         if on is None:
-            return _on_placeholder(algorithm, params)
+            return on_placeholder(algorithm, program)
         graph = on if is_outer or settings.sync is None else topology.isolated(1)
         links = [x.source for phase in graph.distinct_phases for x in graph.rounds[phase]]
         inputs = digests.digest(np.array(links, int))
@@ -196,13 +196,15 @@ def optimizers(program: Program) -> dict[str, Algorithm]:
     return found
 
 
-def _on_placeholder(algorithm: Algorithm, params: PyTree) -> Description:
+def on_placeholder(
+    algorithm: Algorithm, program: Program, wire_dtype: str | None = None
+) -> Description:
     """Describes an optimizer on the first graph that it accepts."""
-    own = algorithm.settings.topology
+    own, params = algorithm.settings.topology, _abstract(program.model.params)
     for graph in _small_graphs():
-        if "operations" in (found := _on_graph(algorithm, params, graph, graph.n)):
+        if "operations" in (found := _on_graph(algorithm, params, graph, graph.n, wire_dtype)):
             return found
-    return _on_graph(algorithm, params, own, own.n) | {"inputs": own.n}
+    return _on_graph(algorithm, params, own, own.n, wire_dtype) | {"inputs": own.n}
 
 
 def _small_graphs() -> Iterator[Topology]:
@@ -211,11 +213,13 @@ def _small_graphs() -> Iterator[Topology]:
     yield topology.with_mean(topology.ring(_NODES), 2)
 
 
-def _on_graph(algorithm: Algorithm, params: PyTree, on: Topology, nodes: int) -> Description:
+def _on_graph(
+    algorithm: Algorithm, params: PyTree, on: Topology, nodes: int, wire_dtype: str | None = None
+) -> Description:
     settings, axes = dataclasses.replace(algorithm.settings, topology=on), [("node", nodes)]
 
     def describe(*, is_static: bool) -> Description:
-        tx, graph, updates = algorithm(Gossip(on)), ValueGraph(), {}
+        tx, graph, updates = algorithm(Gossip(on, wire_dtype=wire_dtype)), ValueGraph(), {}
         init, state = jax.make_jaxpr(tx.init, axis_env=axes, return_shape=True)(params)
 
         def trace(first: int, phase: Any) -> None:
@@ -233,9 +237,9 @@ def _on_graph(algorithm: Algorithm, params: PyTree, on: Topology, nodes: int) ->
             return {"unknown": "its use of phase needs more than max_executables programs"}
         return graph.describe([i for x in (init, *updates.values()) for i in graph.add(x)], cycle)
 
-    found = _attempt(lambda: describe(is_static=False))
+    found = attempt(lambda: describe(is_static=False))
     # A method may branch on its phase in Python.
-    return found if "operations" in found else _attempt(lambda: describe(is_static=True))
+    return found if "operations" in found else attempt(lambda: describe(is_static=True))
 
 
 def _step_and_key() -> tuple[jax.ShapeDtypeStruct, jax.ShapeDtypeStruct]:
@@ -247,7 +251,8 @@ def _abstract(tree: PyTree) -> PyTree:
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, dtype(x.dtype)), tree)
 
 
-def _attempt(describe: Callable[[], Description]) -> Description:
+def attempt(describe: Callable[[], Description]) -> Description:
+    """Returns `describe()`, or if that fails a description that says so."""
     try:
         return describe()
     except Exception as error:  # Correct code may need the run's own graph.
