@@ -188,7 +188,7 @@ def test_one_pass_names_all_unreadable_images_and_the_next_checks_only_those(fol
         path.write_bytes(content)
     with mock.patch.object(Image, "open", wraps=Image.open) as opened:
         class_folders.check(imagenet_files.find(folders), notes)
-    assert opened.call_count == len(bad)
+    assert {call.args[0].getvalue() for call in opened.call_args_list} == set(contents.values())
     imagenet.prepare(tmp_path, folders)
     assert len(imagenet.load(tmp_path).train.take(np.arange(12))["inputs"]) == 12
     assert not notes.exists()
