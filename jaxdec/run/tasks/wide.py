@@ -33,6 +33,17 @@ _WIDE = dict.fromkeys(f"{_ARITHMETIC} {_OF_FLOATS}".split(), slice(None)) | {
     "dynamic_slice": slice(1),
     "scatter-add": slice(0, None, 2),
 }
+# These suffice for a mean or a perplexity, which is then not worth compiling.
+_IN_NUMPY: dict[str, Callable[..., Any]] = {
+    "add": np.add,
+    "convert_element_type": np.asarray,
+    "div": np.divide,
+    "exp": np.exp,
+    "max": np.maximum,
+    "mul": np.multiply,
+    "sqrt": np.sqrt,
+    "sub": np.subtract,
+}
 
 
 def function(
@@ -41,7 +52,7 @@ def function(
     outputs: Sequence[Any],
     constants: Sequence[tuple[Any, Any]] = (),
 ) -> Callable[[Sequence[np.ndarray], int], list[np.ndarray]]:
-    """Compiles equations for the host.
+    """Turns equations into a function that runs on the host.
 
     Args:
       equations: The equations, in order.
@@ -65,13 +76,43 @@ def function(
 
         return jax.lax.scan(of_one, None, stacked, count)[1]
 
+    is_simple = all(map(_is_simple, equations)) and not any(v.aval.shape for v in outputs)
+
+    @np.errstate(all="ignore")
     def call(stacked: Sequence[np.ndarray], count: int) -> list[np.ndarray]:
-        with jax.enable_x64(True), jax.default_device(host_device()), np.errstate(over="ignore"):
-            given = zip(stacked, inputs, strict=True)
-            cast = [x.astype(_input_type(x.dtype, v.aval.dtype)) for x, v in given]
+        given = zip(stacked, inputs, strict=True)
+        cast = [x.astype(_input_type(x.dtype, v.aval.dtype)) for x, v in given]
+        if is_simple:
+            found = _in_numpy(equations, atoms, [*values, *cast], outputs)
+            return [np.full(count, x) for x in found]
+        with jax.enable_x64(True), jax.default_device(host_device()):
             return jax.device_get(of_models(cast, count))
 
     return call
+
+
+def _is_simple(equation: Any) -> bool:
+    """Returns whether an equation is among `_IN_NUMPY`, and takes real scalars to a wide float."""
+    types = [v.aval for v in (*equation.invars, *equation.outvars)]
+    if equation.primitive.name not in _IN_NUMPY or types[-1].dtype not in ("float32", "float64"):
+        return False
+    return not any(x.shape or jnp.issubdtype(x.dtype, jnp.complexfloating) for x in types)
+
+
+def _in_numpy(
+    equations: Sequence[Any], inputs: Sequence[Any], given: Sequence[Any], outputs: Sequence[Any]
+) -> list[np.ndarray]:
+    """Like `_evaluate`, for simple equations. An input may have a value for each model."""
+    values = dict(zip(map(id, inputs), given, strict=True))
+
+    def read(atom: Any) -> np.ndarray:
+        return np.asarray(values.get(id(atom), getattr(atom, "val", None)))
+
+    for each in equations:
+        [result] = each.outvars
+        operands = (read(v).astype(result.aval.dtype) for v in each.invars)
+        values[id(result)] = _IN_NUMPY[each.primitive.name](*operands)
+    return list(map(read, outputs))
 
 
 def _input_type(given: np.dtype, traced: np.dtype) -> Any:
