@@ -270,10 +270,9 @@ def make_dataset(config: ConfigDict, *, abstract: bool = False) -> data.Dataset:
         else:
             dataset = _load(name, folder, is_synthetic, **given)
         if dataset.is_cropped:  # A quarter of the bytes then travel to the device.
-            splits: Any = dataset
-            dataset = dataclasses.replace(
-                dataset, train=splits.train.pixels, test=splits.test.pixels
-            )
+            splits = {name: getattr(dataset, name) for name in ("train", "test", "validation")}
+            pixels = {name: split.pixels for name, split in splits.items() if split is not None}
+            dataset = dataclasses.replace(dataset, **pixels)
         if row_tokens is not None:
             if not isinstance(dataset, PairsDataset):
                 raise ConfigError(

@@ -45,6 +45,8 @@ class Dataset:
     test: Examples
     input_shape: tuple[int, ...]  # without the batch axis
     classes: int  # the number of classes, or the vocabulary size for text
+    # The split that tunes and selects models, if the dataset has one besides the test split.
+    validation: Examples | None = dataclasses.field(default=None, kw_only=True)
     # Whether the images are square crops. The splits then have `pixels`, as `StoredImages` has.
     is_cropped: bool = dataclasses.field(default=False, kw_only=True)
     # What a user of the trained model must know, as plain data. An export includes both.
@@ -60,16 +62,19 @@ class Dataset:
 
     @property
     def test_sets(self) -> dict[str, Examples]:
-        """The test split, under the name of an unnamed test set."""
-        return {"": self.test}
+        """The test split, under the name of an unnamed test set, and any validation split."""
+        return {"": self.test} | (
+            {} if self.validation is None else {"validation": self.validation}
+        )
 
     def own_tests(self, nodes: Sequence[int]) -> Iterator[tuple[str, list[Examples | None]]]:
         """Yields nothing, because all nodes share the test split."""
         yield from ()
 
     def named_sources(self, nodes: Sequence[int], batch_size: int) -> dict[str, Examples]:
-        """Returns both splits by name."""
-        return {"train": self.train, "test": self.test}
+        """Returns the splits by name."""
+        others = {} if self.validation is None else {"test['validation']": self.validation}
+        return {"train": self.train, "test": self.test} | others
 
     def with_validation(self, share: float) -> "Dataset":
         """Returns a dataset whose test split is the last fraction `share` of the training split.
@@ -86,7 +91,7 @@ class Dataset:
         train, test = np.split(np.arange(count), [last_share(count, share)])
         as_test = getattr(self.train, "as_test", self.train)  # Training crops may be smaller.
         return dataclasses.replace(
-            self, train=Subset(self.train, train), test=Subset(as_test, test)
+            self, train=Subset(self.train, train), test=Subset(as_test, test), validation=None
         )
 
     def batches(

@@ -8,7 +8,9 @@ from typing import Any
 import numpy as np
 from ml_collections import ConfigDict
 
+from jaxdec import data
 from jaxdec.config.fields import flat
+from jaxdec.data.vision import folder_datasets
 from jaxdec.errors import ConfigError, suggestion
 from jaxdec.studies import criteria
 from jaxdec.studies.outcome import SPLIT
@@ -64,9 +66,8 @@ def by_label(entries: Sequence[Entry], configs: Sequence[ConfigDict]) -> list[En
             raise ConfigError(
                 f"{label=} has tune_on={own[TUNE_ON]!r} and {entry[TUNE_ON]!r}; use one of them"
             )
-    # A task may bring its own validation data.
-    pairs = zip(entries, configs, strict=True)
-    validated = {x[LABEL] for x, config in pairs if SPLIT in x["settings"] or config.task.file}
+    pairs = [x for x in zip(entries, configs, strict=True) if shared[x[0][LABEL]]]
+    validated = {x[LABEL] for x, config in pairs if SPLIT in x["settings"] or _may_validate(config)}
     for label, own in shared.items():
         if own and label not in validated:
             name, value = next(iter(own.items()))
@@ -75,3 +76,11 @@ def by_label(entries: Sequence[Entry], configs: Sequence[ConfigDict]) -> list[En
                 f"{SPLIT}"
             )
     return [entry | shared[entry[LABEL]] for entry in entries]
+
+
+def _may_validate(config: ConfigDict) -> bool:
+    """Returns whether a config's task or dataset may bring its own validation data."""
+    if config.task.file:
+        return True
+    about = folder_datasets.about(config.data.name, data.root(config.data.data_dir))
+    return folder_datasets.REPORTS_TEST in about

@@ -12,6 +12,7 @@ import zlib
 from unittest import mock
 
 import numpy as np
+import optax
 import pytest
 import safetensors
 from flax import nnx
@@ -24,6 +25,7 @@ from jaxdec.data import synthetic
 from jaxdec.data.vision import appearance, folder_datasets, images, records, source_contents
 from jaxdec.errors import ConfigError
 from jaxdec.tools import data as command
+from jaxdec.tools import sweep
 from tests import ROOT
 from tests.support import runs
 from tests.support.photos import CLASSES, write
@@ -252,7 +254,29 @@ def test_a_thin_image_can_be_shrunk(size, tmp_path):
     assert_labelled(found.train)
 
 
-def test_test_images_beside_validation_images_are_kept_but_not_scored(tmp_path):
+def test_validation_images_choose_and_test_images_are_reported(tmp_path):
+    for split, count in ("train", 4), ("val", 1), ("test", 2):
+        write(tmp_path / "source" / split, count)
+    config = jaxdec.default_config()
+    config.update(nodes=2, batch_size=4, steps=2, lift="simulate", eval_nodes=False)
+    config.data.update(name="photos", data_dir=str(prepare(tmp_path / "source")), crop=4)
+    config.model.hidden, config.model.name = (), "mlp"
+    [row] = sweep.sweep([({"tune_on": "eval/accuracy"}, config)], tmp_path / "sweep")
+    model = jaxdec.load(tmp_path / "sweep" / row["workdir"]).model
+    found = data.load("photos", config.data.data_dir, crop=4)
+    for name, split, count in ("eval", found.test, 6), ("eval/validation", found.validation, 3):
+        batch = split.take(np.arange(count))
+        losses = optax.softmax_cross_entropy_with_integer_labels(
+            model(batch["inputs"]), batch["labels"]
+        )
+        assert (len(split), row[f"{name}/loss"]) == (
+            count,
+            pytest.approx(float(losses.mean()), 1e-4),
+        )
+    assert found.with_validation(0.5).test_sets.keys() == {""}
+
+
+def test_test_images_of_other_classes_are_kept_but_not_scored(tmp_path):
     for split, count in ("train", 3), ("val", 1):
         write(tmp_path / "source" / split, count)
     write(tmp_path / "source" / "test", classes=("car", "unknown"))

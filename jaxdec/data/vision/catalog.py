@@ -32,6 +32,7 @@ class Contents:
     class_names: list[str]
     train: records.Records
     test: records.Records
+    validation: records.Records | None  # only beside the test images of class folders
 
 
 def contents(name: str, data_dir: pathlib.Path, crop: int | None = None) -> Contents:
@@ -59,7 +60,8 @@ def contents(name: str, data_dir: pathlib.Path, crop: int | None = None) -> Cont
         decoder = Whole(shape) if crop is None else Crop(crop, centre=1.0)
     opened = functools.partial(records.Records, name, name, data_dir)
     own = folder_datasets.about(name, data_dir)
-    scored = ("validation",) if own else _TEST_SPLITS
+    has_both = own.get(folder_datasets.REPORTS_TEST, False)
+    scored = ("validation",) if own and not has_both else _TEST_SPLITS
     tests = (opened(split) for split in scored if split in info.splits)
     # TFDS gives the label −1 to the examples of a split whose labels are not public.
     test = next((each for each in tests if each.take([0])[0][label] >= 0), None)
@@ -72,9 +74,8 @@ def contents(name: str, data_dir: pathlib.Path, crop: int | None = None) -> Cont
         info.features[label].num_classes,
         own.get("classes") or info.features[label].names,
     )
-    return Contents(
-        (image, label), decoder, None not in shape, classes, names, opened("train"), test
-    )
+    splits = opened("train"), test, opened("validation") if has_both else None
+    return Contents((image, label), decoder, None not in shape, classes, names, *splits)
 
 
 def _key(name: str, info: Any, kind: type) -> str:
@@ -116,6 +117,7 @@ def load(
         test,
         decoder.shape,
         found.classes,
+        validation=None if found.validation is None else _examples(found.validation, found, False),
         is_cropped=isinstance(decoder, Crop),
         class_names=found.class_names,
         preprocessing=decoder.preprocessing | treatment,

@@ -78,8 +78,8 @@ Splits = Mapping[str, Sequence[ImageFile]]
 def find(source: pathlib.Path) -> dict[str, list[ImageFile]]:
     """Returns the images of each split, in a fixed random order.
 
-    Runs use "train" and "validation". A folder of test images that does not serve as the latter,
-    because there are validation images or it has no classes, becomes the split "test".
+    There is always "train" and "validation". A folder of test images that does not serve as the
+    latter, because there are validation images or it has no classes, becomes the split "test".
     """
     root = source.expanduser()
     folders = _split_folders(root)
@@ -105,8 +105,6 @@ def find(source: pathlib.Path) -> dict[str, list[ImageFile]]:
     if not held_out:
         held_out = [file for file in test if file.class_name != UNLABELLED]
         test = [file for file in test if file.class_name == UNLABELLED]
-    if test:
-        print(f"{len(test):,} images in {folders['test']} are the split test, which no run scores")
     if not held_out:
         train, held_out = _hold_out(train)
         if not held_out:

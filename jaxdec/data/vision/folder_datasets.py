@@ -23,6 +23,7 @@ from jaxdec.errors import DataError, first_few, print_warning
 # These files lie beside the shards. A workdir recognizes its data by the JSON files there.
 CLASSES = "jaxdec_classes.json"  # The classes' names, a digest of the images, and their treatment.
 SHRUNK = "jaxdec_shrunk.json"  # The value of --max_side.
+REPORTS_TEST = "reports_test"  # It is true in `CLASSES` if runs score both held-out splits.
 
 
 def prepare(
@@ -40,16 +41,28 @@ def prepare(
     facts = class_folders.check(found, notes_of(name, data_dir))
     # One scale for all images keeps their relative brightness.
     bits = max(8, max(each.bits for each in facts.values()) or 16)
-    shape = None if max_side else _small_shape([*found["train"], *found["validation"]])
+    test = found.get("test", [])
+    reports_test = bool(test) and {file.class_name for file in test} <= set(classes)
+    used = [*found["train"], *found["validation"], *(test if reports_test else ())]
+    shape = None if max_side else _small_shape(used)
     features = {
         "image": tfds.features.Image(shape=shape),
         "label": tfds.features.ClassLabel(num_classes=len(classes)),
     }
-    known = {"classes": classes, "digest": _contents(found, facts)}
+    known: dict[str, Any] = {"classes": classes, "digest": _contents(found, facts)}
+    if reports_test:
+        known[REPORTS_TEST] = True
     notes = {CLASSES: json.dumps(known | {"background": appearance.BACKGROUND, "bits": bits})}
     folder = data_dir / records.OURS / name / "1.0.0"
     edit = functools.partial(appearance.as_shown, bits=bits)
     write(folder, source, found, facts, features, max_side, notes, edit)
+    if reports_test:
+        print("runs report the split test, and tune and select models on the split validation")
+    elif test:
+        print(
+            f"{len(test):,} images are the split test, which no run scores, because some are in no "
+            "folder of a training class"
+        )
     if bits < 16:
         print(f"the 16-bit images use only {bits} bits, so {2**bits - 1:,} becomes white")
     shutil.rmtree(notes_of(name, data_dir), ignore_errors=True)
