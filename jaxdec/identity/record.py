@@ -204,7 +204,8 @@ def _with_package(found: Identity, run: Run, like: Identity, is_finished: bool) 
 
 def _reader(run: Run) -> str | None:
     train = (x for name, x in run.data.named_sources().items() if name.startswith("train"))
-    is_whole = run.settings.model_name or all(type(x) is sources.ArraySource for x in train)
+    is_built_in = not isinstance(run.data.dataset, sources.UserData)
+    is_whole = is_built_in or all(type(x) is sources.ArraySource for x in train)
     return "none" if is_whole else used_objects.of_source(run.task.train)
 
 
@@ -382,9 +383,9 @@ def _evaluations(
 ) -> dict[str, Description]:
     """Describes the loss on the columns of each test set, or without any on those of training."""
     program, dataset = run.program, run.data.dataset
-    assert isinstance(dataset, sources.UserData)
     tests: dict[str, Any] = dict(dataset.test_sets)
     for name in dataset.own_test_sets if own_tests else ():
+        assert isinstance(dataset, sources.UserData)
         tests[name] = next(
             filter(None, (dataset.test_of(name, i) for i in program.own_nodes)), None
         )
@@ -418,9 +419,9 @@ def _summary(run: Run, source: Any) -> digests.Description:
 def _own_tests(run: Run) -> dict[str, digests.Description]:
     """Summarizes each test set of which every node has its own part. All processes call it."""
     dataset, nodes, found = run.data.dataset, run.data.own_nodes, {}
-    assert isinstance(dataset, sources.UserData)
     in_order = run.settings.traits.is_one_program  # Hosts with their own data may swap places.
     for name in dataset.own_test_sets:
+        assert isinstance(dataset, sources.UserData)
         own = [(node, _summary(run, dataset.test_of(name, node))) for node in nodes]
         everyone = map(json.loads, run.processes.gather(json.dumps(own)))
         parts = dict(part for each in everyone for part in each)

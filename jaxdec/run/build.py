@@ -141,6 +141,8 @@ def build(
         own_fields.check()
 
     shapes = builtin.batch_shapes if builtin else 1
+    if builtin is None and isinstance(dataset, data.Dataset):
+        shapes = settings.batches(dataset, parts).distinct_shapes
     model = _place_model(settings, task, objective, placement, shapes)
     if isinstance(dataset, sources.UserData):
         model = _inspect_own_model(model, dataset, trains=trains)
@@ -534,6 +536,13 @@ def _task_and_data(
         assert builtin is not None
         task = make_task(config, builtin.dataset, abstract=abstract, lazy=lazy)
         return task, builtin.dataset, builtin.parts
+    if isinstance(task.train, data.Dataset):  # See `extend_task`.
+        if task.test is not task.train.test or task.validation is not None:
+            raise ConfigError(
+                "a task whose train is a whole built-in dataset has that one's test and validation "
+                "data; for others, pass train=dataset.train"
+            )
+        return task, task.train, factories.make_partition(config, task.train)
     if own is None:
         note = functools.partial(screen(quiet=jax.process_index() > 0).print, soft_wrap=True)
         train = task.train

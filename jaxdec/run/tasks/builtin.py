@@ -41,18 +41,23 @@ def make_task(
     )
 
 
+def standardized(batch: data.Batch) -> data.Batch:
+    """Returns a batch of cropped images as a model takes it, if it has them as uint8."""
+    if batch["inputs"].dtype != np.uint8:
+        return batch
+    with jax.numpy_rank_promotion("allow"), jax.numpy_dtype_promotion("standard"):
+        return batch | {"inputs": images.standardize(batch["inputs"], Crop.mean, Crop.deviation)}
+
+
 def _for_crops(loss: Callable[..., Any], classes: int) -> Callable[..., Any]:
     """Returns a loss that also accepts images as uint8, and evaluates the top-5 accuracy too."""
 
     @functools.wraps(loss)
     def of_pixels(model: Any, batch: data.Batch, key: jax.Array, train: bool) -> Any:
-        inputs = batch["inputs"]
-        if inputs.dtype == np.uint8:
-            with jax.numpy_rank_promotion("allow"), jax.numpy_dtype_promotion("standard"):
-                inputs = images.standardize(inputs, Crop.mean, Crop.deviation)
+        batch = standardized(batch)
         if train or classes <= 5:
-            return loss(model, batch | {"inputs": inputs}, key, train)
-        return scores_with_top5(outputs(model, inputs, None), batch["labels"])
+            return loss(model, batch, key, train)
+        return scores_with_top5(outputs(model, batch["inputs"], None), batch["labels"])
 
     return of_pixels
 
