@@ -73,10 +73,9 @@ def lines(run_data: RunData) -> Iterator[str]:
     yield f"task: {subject(settings.config)}{size}{scored}"
     yield f"optimizer: {_optimizer(settings)}"
     batch = f"{settings.batch_size:,} examples ({settings.node_batch_size:,} per node)"
-    per_epoch = examples / settings.batch_size / settings.participation
+    per_epoch = run_data.steps_per_epoch() if examples else None
     if isinstance(run_data.dataset, PairsDataset):
         batches = run_data.node_batches(run_data.own_nodes[:1])
-        per_epoch = batches.steps_per_epoch / settings.participation
         padded, real = settings.nodes * batches.padded_tokens, settings.nodes * batches.real_tokens
         batch = f"{padded:,.0f} tokens per language ({real:,.0f} without padding)"
     epochs = f", {float(f'{settings.steps / per_epoch:.3g}'):g} epochs" if per_epoch else ""

@@ -366,6 +366,7 @@ def _finish(
         "nodes": settings.nodes,
         "lift": _execution_mode(run),
         "steps": log.history[-1]["step"],  # A callback may have stopped the run early.
+        **({"steps_per_epoch": length} if (length := run.data.steps_per_epoch()) else {}),
         "seed": settings.seed,
         **_shares(run.program),
         "examples_per_second": measured["steps_per_second"] * settings.batch_size,

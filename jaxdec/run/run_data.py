@@ -10,6 +10,8 @@ import numpy as np
 from jaxdec import data
 from jaxdec.config.settings import Settings
 from jaxdec.data import partition, prefetch, sources
+from jaxdec.data.indexed import known_length
+from jaxdec.data.parallel_text.translation import PairsDataset
 from jaxdec.data.resident import Resident, as_resident, of_tables
 from jaxdec.distributed.placement import Placement
 from jaxdec.run import reading
@@ -65,6 +67,24 @@ class RunData:
         """Returns the number of training examples of each of `own_nodes`."""
         size = self.settings.node_batch_size
         return sources.sizes(self.dataset, self.parts, self.own_nodes, size)
+
+    def steps_per_epoch(self) -> float | None:
+        """Returns the steps of one pass over all training data, if this process knows its size."""
+        settings, dataset = self.settings, self.dataset
+        if isinstance(dataset, PairsDataset):  # Its batch size counts tokens.
+            return self._sample_batches.steps_per_epoch / settings.participation
+        if dataset.train is not None:
+            return len(dataset.train) / settings.batch_size / settings.participation
+        if not dataset.is_stream and len(self.own_nodes) < settings.nodes:
+            return None
+        own = [x for name, x in self.named_sources().items() if name.startswith("train")]
+        lengths = [
+            known_length(x.source)
+            if isinstance(x, sources.Stream)
+            else len(x) / settings.node_batch_size
+            for x in own
+        ]
+        return None if None in lengths else float(np.mean(lengths)) / settings.participation
 
     @functools.cached_property
     def batch_shapes(self) -> tuple[data.Batch, ...]:

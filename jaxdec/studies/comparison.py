@@ -12,7 +12,7 @@ from etils import epy
 from jaxdec import errors, storage
 from jaxdec.config.metric_names import OF_VALIDATION, on_test
 from jaxdec.loop.results.result import Result
-from jaxdec.studies import conditions, criteria, kept_models, quantities, tables, tuning
+from jaxdec.studies import conditions, criteria, footnotes, kept_models, quantities, tables, tuning
 from jaxdec.studies.layout import TableLayout
 from jaxdec.studies.outcome import BEST, BYTES, LAST, RATE, SECONDS, Outcome, mean_and_error, usable
 from jaxdec.workdir.estimates import ESTIMATE
@@ -23,7 +23,7 @@ with epy.lazy_imports():  # They take a second, and only plots and tables need t
 
     from jaxdec.studies import figures, timing
 
-X_AXES = ("steps", "tokens", "examples", "bytes", "seconds")
+X_AXES = ("steps", "epochs", "tokens", "examples", "bytes", "seconds")
 TABLES, FIGURES = (".tex", ".md", ".csv"), (".pdf", ".svg", ".png")
 
 
@@ -64,8 +64,10 @@ class Comparison:
 
         With `KeepBest`, "NAME" belongs to the kept models if validation data chose them, and
         otherwise to the last ones. "best/NAME" and "last/NAME" always belong to one of them.
+        If an extended study has changed its schedule, "schedule_changed" says for which rows.
         """
         found, layout = [], TableLayout(self.rows)
+        changed = {k for k, runs in self.runs.items() if any(x.schedule_changes for x in runs)}
         for name, row in self.rows.items():
             runs = usable(row.runs)
             line: dict[str, Any] = {"variant": layout.method[name]}
@@ -73,6 +75,7 @@ class Comparison:
             line |= {"learning_rate": None if row.has_only_diverged else row.settings.get(RATE)}
             line |= {conditions.short(field): value for field, value in row.best.items()}
             line |= {"seeds": len(runs), "diverged": sum(bool(x.diverged) for x in row.runs)}
+            line |= {"schedule_changed": row.label in changed} if changed else {}
             for metric in (*self._columns, BYTES, *self._of_both_models):
                 mean, error = mean_and_error([each.final(metric) for each in runs] or [math.nan])
                 line |= {metric: float(mean), f"{metric}_sem": float(error)}
@@ -82,7 +85,7 @@ class Comparison:
     def plot(
         self,
         x: str | None = None,
-        y: str | None = None,
+        y: str | Sequence[str] | None = None,
         *,
         link: str | Sequence[str] | None = None,
         compute_seconds: float | None = None,
@@ -92,24 +95,26 @@ class Comparison:
         """Plots each variant's mean over seeds, with a band of one standard error.
 
         Each condition gets a panel. A variant's curve ends at the last step that every run of that
-        variant reached.
+        variant reached. A metric that has only final values is drawn as a point.
 
         Args:
-          x: The horizontal axis: steps, the tokens or examples of all nodes, bytes sent per node,
-            or seconds. A run on the virtual clock has recorded its seconds. For others they are
-            predicted from `link` and `compute_seconds`, assuming one node per host. The default is
-            seconds if all variants were given `clock`, and otherwise steps. With the field of a
-            condition, such as "data.alpha" or "condition", the final scores are drawn against it.
+          x: The horizontal axis: steps, epochs, the tokens or examples of all nodes, bytes sent per
+            node, or seconds. A run on the virtual clock has recorded its seconds. For others they
+            are predicted from `link` and `compute_seconds`, assuming one node per host. The default
+            is seconds if all variants were given `clock`, and otherwise steps. With a tuned field,
+            such as "learning_rate", or that of a condition, such as "data.alpha" or "condition",
+            the final scores are drawn against it.
           y: The metric, such as "eval/accuracy" of the mean model, or "eval/accuracy_node_mean" of
             the nodes' own models. Defaults to the test loss, or to the training loss if there is no
-            test set.
+            test set. Those of a list, or of a string with commas, share a figure. They share their
+            panels too if they measure the same, such as a loss.
           link: The rate of each host's network link, such as "1Gbit/s", for `x="seconds"`. Each
             rate of a list, or of a string with commas, gets its own panels.
           compute_seconds: The time of one node's step without communication, for `x="seconds"`.
             Give it for the first variant. For the others, it is scaled by their batch size per
             node. By default, it is estimated from the variant that trained fastest per example.
           yscale: "log" or "linear". By default, a loss that spans a wide range gets a log axis.
-          ylim: The lower and the upper limit of the vertical axis. Either may be None.
+          ylim: The lower and the upper limit of the first metric's axis. Either may be None.
 
         Returns:
           A Matplotlib figure.
@@ -117,19 +122,22 @@ class Comparison:
         Raises:
           ConfigError: An argument is invalid, or `x="seconds"` lacks a `link`.
         """
-        y = self._y(y)
+        metrics = self._ys(y)
         if field := self._field(x):
-            drawn = figures.finals(self.rows, field, y, self._title(y))
+            rows = {each.name(): each for row in self.rows.values() for each in row.along(field)}
+            is_validation = all(run.is_validated for row in rows.values() for run in row.runs)
+            titles = {name: criteria.title(name, is_validation=is_validation) for name in metrics}
+            drawn = figures.finals(rows, field, titles)
         else:
             axes, xlabel = self._axes(x := self._x(x), link, compute_seconds)
-            drawn = figures.curves(self.rows, x, y, axes, (xlabel, self._title(y)))
+            drawn = figures.curves(self.rows, x, {k: self._title(k) for k in metrics}, axes, xlabel)
         return figures.set_y_axis(drawn, yscale, ylim)
 
     def save(
         self,
         path: storage.PathLike,
         x: str | None = None,
-        y: str | None = None,
+        y: str | Sequence[str] | None = None,
         *,
         reach: float | str | None = None,
         link: str | Sequence[str] | None = None,
@@ -143,7 +151,7 @@ class Comparison:
           path: A file. ".tex" and ".md" give the table of the metric `y`, and ".pdf", ".svg" and
             ".png" its figure. ".csv" has a line for each run and evaluation, losers included.
           x: As for `plot`. Unless it is a field, it is also the unit of `reach`.
-          y: As for `plot`.
+          y: As for `plot`. A table ranks by the first metric, to which `reach` applies too.
           reach: Adds the cost until the first evaluation at which `y` is this good. If `y` is
             neither a loss nor an accuracy, give the direction, as in ">=27".
           link: As for `plot`. In a table, each rate gets its own column of seconds.
@@ -173,14 +181,14 @@ class Comparison:
     def cells(
         self,
         x: str | None = None,
-        y: str | None = None,
+        y: str | Sequence[str] | None = None,
         reach: float | str | None = None,
         *,
         has_all_metrics: bool = False,
         **time: Any,
     ) -> tables.Table:
         # The table as text, without empty columns. The arguments are those of `save`.
-        x, y = self._x(x), self._y(y)
+        x, (y, *further) = self._x(x), self._ys(y)
         stated = filter(None, (run.tune_on for runs in self.runs.values() for run in runs))
         signs = dict(map(criteria.parse, stated))
         sign = (
@@ -193,12 +201,12 @@ class Comparison:
         others = [name for name in self._columns if name != y and not name.endswith(ESTIMATE)]
         if self._uses_kept and y in self._scores:
             others.insert(0, LAST + y)
-        for metric in others if has_all_metrics else ():
+        for metric in dict.fromkeys([*further, *(others if has_all_metrics else ())]):
             shown.append(quantities.scores(self.rows, metric, self._title(metric), None)[0])
         if reach is not None:
             for link, axis in self._axes(x, **time)[0].items():
                 shown.append(quantities.costs(self.rows, y, reach, _unit(x, link), axis))
-        notes = kept_models.footer(self._reported)
+        notes = footnotes.of_study(self._reported, self.runs)
         return quantities.table(self.rows, shown, notes, is_validation=self._is_validation)
 
     def _csv(self, x: str, **time: Any) -> str:
@@ -210,6 +218,7 @@ class Comparison:
                 name = names.get(id(run), label)
                 line = {"method": methods.get(name, label), **run.settings, "seed": run.seed}
                 line |= {"reported": id(run) in names, "diverged": run.diverged is not None}
+                line |= {"schedule_changed": True} if run.schedule_changes else {}
                 history = {k: each for k, each in run.history.items() if not k.endswith("_nodes")}
                 steps = sorted({t for k in history if _is_evaluated(k) for t in history[k]})
                 has_x = x != "steps" and (x != "seconds" or id(run) in names or run.is_clocked)
@@ -232,12 +241,16 @@ class Comparison:
             return file.getvalue()
 
     def _field(self, x: str | None) -> str | None:
-        """Returns the condition that `x` names, or None if it names the axis of curves."""
+        """Returns the condition or tuned field that `x` names, or None for an axis of curves."""
         if x is None or x in X_AXES:
             return None
-        fields = list(dict.fromkeys(field for row in self.rows.values() for field in row.condition))
-        _check_choice("x", field := x.removeprefix("config."), [*X_AXES, *fields])
-        return field if field in fields else None
+        fields: dict[str, str] = {}
+        for row in self.rows.values():
+            tuned = row.scores[0][0] if row.scores else ()
+            for field in (*row.condition, *row.undecided, *tuned):
+                fields |= {field: field, field.removeprefix("algorithm."): field}
+        _check_choice("x", name := x.removeprefix("config."), [*X_AXES, *fields])
+        return None if name in X_AXES else fields[name]
 
     def _x(self, x: str | None) -> str:
         """Returns the unit of curves and costs."""
@@ -246,19 +259,22 @@ class Comparison:
         configs = [run.config for runs in self.outcomes.values() for run in usable(runs)]
         return "seconds" if {each.get("clock.enabled") for each in configs} == {True} else "steps"
 
-    def _y(self, y: str | None) -> str:
-        if y is None:
-            return next(iter(self._scores), "train/loss")
-        y = on_test(y, self._metrics) if not self._is_validation else y
-        _check_choice("y", y, [*self._metrics, *self._of_both_models] or [y])
-        return y
+    def _ys(self, y: str | Sequence[str] | None) -> list[str]:
+        """Returns the recorded names of the metrics that `y` lists."""
+        known = [*self._metrics, *self._of_both_models]
+        given = [y] if isinstance(y, str) else y or ()
+        names = [x for each in given for x in ([each] if each in known else _listed(each))]
+        if not self._is_validation:
+            names = [on_test(name, known) for name in names]
+        for name in names:
+            _check_choice("y", name, known or [name])
+        return list(dict.fromkeys(names)) or [next(iter(self._scores), "train/loss")]
 
     def _axes(
         self, x: str, link: str | Sequence[str] | None = None, compute_seconds: float | None = None
     ) -> tuple[dict[str, quantities.Axis], str]:
         """Returns `_axis` for each of several rates, or else under the key "", and their label."""
-        listed = link if isinstance(link, list | tuple) else [link] * (link is not None)
-        links = list(dict.fromkeys(y.strip() for each in listed for y in str(each).split(",")))
+        links = _listed(link)
         if x != "seconds" or len(links) < 2:
             axis, label = self._axis(x, next(iter(links), None), compute_seconds)
             return {"": axis}, label
@@ -349,6 +365,14 @@ def check_suffix(field: str, path: storage.PathLike) -> str:
             f"{field}={path} has no known format; end it in one of {', '.join(TABLES + FIGURES)}"
         )
     return suffix
+
+
+def _listed(given: str | Sequence[str] | None) -> list[str]:
+    """Returns the distinct items of a list, or of strings with commas."""
+    if given is None:
+        return []
+    texts = given if isinstance(given, list | tuple) else [given]
+    return list(dict.fromkeys(item.strip() for text in texts for item in str(text).split(",")))
 
 
 def _check_choice(field: str, value: str, choices: Sequence[str]) -> None:

@@ -1,7 +1,7 @@
 """Decides whether a method's scores are those of its kept models or of its last ones."""
 
 import dataclasses
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 
 from jaxdec.config.metric_names import OF_VALIDATION
 from jaxdec.studies import criteria
@@ -22,25 +22,8 @@ def select(runs: Sequence[Outcome]) -> list[Outcome]:
     ]
 
 
-def footer(by_label: Mapping[str, Sequence[Outcome]]) -> list[str]:
-    """Says which models the reported runs of each label stand for, if some run has kept one."""
-    finished = {k: [run for run in runs if run.summary] for k, runs in by_label.items()}
-    finished = {label: runs for label, runs in finished.items() if runs}
-    has_kept = any(run.decisions.kept_step is not None for x in finished.values() for run in x)
-    labels: dict[str, list[str]] = {}
-    for label, runs in finished.items():
-        sentences = [_models(runs)] if has_kept else []
-        if any(_is_stopped_by_test(run) for run in runs):
-            sentences.append("Stopped early by the test set")
-        for sentence in sentences:
-            labels.setdefault(sentence, []).append(str(label))
-    return [
-        f"{sentence}." if len(names) == len(finished) else f"{sentence} ({', '.join(names)})."
-        for sentence, names in labels.items()
-    ]
-
-
-def _models(runs: Sequence[Outcome]) -> str:
+def description(runs: Sequence[Outcome]) -> str:
+    """Says which models a label's finished runs report, without the full stop."""
     if runs[0].uses_kept:
         metrics = sorted({name for run in runs for name in run.decisions.kept_by})
         titles = (criteria.title(name, is_validation=True) for name in metrics)
@@ -75,7 +58,8 @@ def _has_test_metric(run: Outcome, metrics: Collection[str]) -> bool:
     return not all(_is_of_validation(run, name) for name in evaluated)
 
 
-def _is_stopped_by_test(run: Outcome) -> bool:
+def is_stopped_by_test(run: Outcome) -> bool:
+    """Returns whether `EarlyStopping` has ended a run by a metric of the test set."""
     return run.steps < run.config.steps and _has_test_metric(run, run.decisions.stopped_by)
 
 

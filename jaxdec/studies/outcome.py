@@ -13,6 +13,7 @@ from jaxdec.loop.reporting.metrics import BEST_SCORES, RESTORED, comparable, his
 
 BYTES = "bytes_sent_per_node"
 SECONDS = "virtual_seconds"
+EPOCH = "steps_per_epoch"
 TRAINING_LOSS = "train/mean_model_loss"
 LAST, BEST = "last/", "best/"  # Before a metric, they name the last model and the kept one.
 RATE, SPLIT = "algorithm.learning_rate", "data.validation_split"
@@ -37,6 +38,7 @@ class Outcome:
       decisions: What `KeepBest` and `EarlyStopping` have done.
       restored_step: The last step of the history that callbacks have not seen. See `RESTORED`.
       uses_kept: Whether `final` gives the scores of the kept model.
+      schedule_changes: Where a restored run has changed its schedule. See `schedule_changes`.
     """
 
     config: ConfigDict
@@ -53,6 +55,7 @@ class Outcome:
     decisions: Decisions = dataclasses.field(default_factory=Decisions)
     restored_step: int = 0
     uses_kept: bool = False
+    schedule_changes: Sequence[Mapping[str, Any]] = ()
 
     @property
     def seed(self) -> int:
@@ -87,9 +90,16 @@ class Outcome:
         return self.final(BYTES) / step
 
     def per_step(self, unit: str) -> float:
-        """Returns the mean number of "steps", "examples" or "tokens" in a step of all nodes."""
+        """Returns the mean number of "steps", "epochs", "examples" or "tokens" in a step."""
         if unit == "steps":
             return 1.0
+        if unit == "epochs":
+            if length := self.summary.get(EPOCH):
+                return 1 / length
+            raise ConfigError(
+                "x='epochs' cannot be shown, because a run is unfinished, or has not recorded the "
+                "size of its training data; use x='examples'"
+            )
         size = self.config.get("batch_size", np.nan)
         speed = self.summary.get("steps_per_second") or self.final("examples_per_second") / size
         if (count := self.final(f"{unit}_per_second") / speed if speed else 0) > 0:
@@ -143,9 +153,17 @@ class Outcome:
         if metric not in self.history and metric.startswith((LAST, BEST)):
             name = metric.partition("/")[2]
             return self._last(name) if metric.startswith(LAST) else self._kept(name)
+        return self._kept(metric) if self._is_kept(metric) else self._last(metric)
+
+    def final_step(self, metric: str) -> int:
+        """Returns the step to which `final(metric)` belongs."""
+        return (self._is_kept(metric) and self.decisions.kept_step) or self.steps
+
+    def _is_kept(self, metric: str) -> bool:
+        if metric not in self.history and metric.startswith(BEST):
+            return True
         is_score = metric.startswith(("eval/", "consensus_distance")) or metric in self.logged
-        is_kept = self.uses_kept and is_score and self.summary
-        return self._kept(metric) if is_kept else self._last(metric)
+        return self.uses_kept and is_score and bool(self.summary)
 
     def _kept(self, metric: str) -> float:
         if (step := self.decisions.kept_step) == self.steps:

@@ -1,9 +1,11 @@
 """Writes a table of text cells for a terminal, a notebook, Markdown or LaTeX."""
 
 import html
+import itertools
 import math
 import re
 import statistics
+import textwrap
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -32,6 +34,7 @@ _LATEX |= {
 }
 _LATEX |= {digit: f"$_{i}$" for i, digit in enumerate("₀₁₂₃₄₅₆₇₈₉")}
 _LATEX |= {digit: f"$^{i}$" for i, digit in enumerate("⁰¹²³⁴⁵⁶⁷⁸⁹")}
+TEXT_WIDTH = 120
 _LATEX_WIDTH = 96  # The characters in small type that fit into a text of 5.5 inches.
 
 
@@ -50,12 +53,44 @@ class Table(NamedTuple):
     headings: Collection[int] = ()
 
     def as_text(self) -> str:
-        widths = [max(map(len, column)) for column in zip(self.header, *self.rows, strict=True)]
-        cells = [self.header, ["-" * width for width in widths]]
+        """Returns the table in at most `TEXT_WIDTH` columns.
+
+        If needed, the header takes several lines, and then the last columns continue below.
+        """
+        parts = [[0]]
+        for j in range(1, len(self.header)):
+            if len(parts[-1]) > 1 and self._text_widths([*parts[-1], j]) is None:
+                parts.append([0])
+            parts[-1].append(j)
+        blocks = ["\n".join(self._text_lines(part)) for part in parts]
+        footer = _wrapped(" ".join(self.footer), TEXT_WIDTH)
+        return "\n".join(["\n\n".join(blocks), *footer]).rstrip()
+
+    def _text_widths(self, columns: Sequence[int]) -> list[int] | None:
+        """Returns widths that wrap the header as little as possible, or None if none fit."""
+        titles = [self.header[j] for j in columns]
+        least = [
+            max(map(len, ["", *self.header[j].split(), *(row[j] for row in self.rows)]))
+            for j in columns
+        ]
+        for limit in range(TEXT_WIDTH, 0, -1):
+            widths = [max(low, min(len(x), limit)) for low, x in zip(least, titles, strict=True)]
+            if sum(widths) + 2 * (len(widths) - 1) <= TEXT_WIDTH:
+                return widths
+        return None
+
+    def _text_lines(self, columns: Sequence[int]) -> list[str]:
+        widths = self._text_widths(columns) or [TEXT_WIDTH // 2 - 1] * len(columns)  # Two at most.
+
+        def lines(row: Sequence[str]) -> list[str]:
+            cells = [_wrapped(row[j], width) for j, width in zip(columns, widths, strict=True)]
+            rows = itertools.zip_longest(*cells, fillvalue="")
+            return ["  ".join(map(str.ljust, line, widths)).rstrip() for line in rows]
+
+        found = [*lines(self.header), "  ".join("-" * width for width in widths)]
         for i, row in enumerate(self.rows):
-            cells += [[], row] if i and i in self.headings else [row]
-        lines = ["  ".join(map(str.ljust, line, widths)).rstrip() for line in cells]
-        return "\n".join([*lines, " ".join(self.footer)]).rstrip()
+            found += ["", *lines(row)] if i and i in self.headings else lines(row)
+        return found
 
     def as_html(self) -> str:
         def row(tag: str, cells: Sequence[str]) -> str:
@@ -124,6 +159,10 @@ class Table(NamedTuple):
             for line in (self.header, *self.rows, self.footer)
         )
         return self._replace(header=header, rows=rows, footer=footer)
+
+
+def _wrapped(text: str, width: int) -> list[str]:
+    return [text] if len(text) <= width else textwrap.wrap(text, width, break_on_hyphens=False)
 
 
 def for_latex(text: str) -> str:

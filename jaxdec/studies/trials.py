@@ -16,6 +16,7 @@ from jaxdec._arrays import tree_bytes
 from jaxdec.config import random_graphs
 from jaxdec.console import ProgressBar, silenced
 from jaxdec.errors import CheckpointError, ConfigError, TrainingDivergedError
+from jaxdec.identity import traces
 from jaxdec.loop import batched, idle_devices, lifecycle, lockstep, memory_check, messages
 from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.reporting import decisions
@@ -31,7 +32,7 @@ from jaxdec.run.memo import Memo
 from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.program import Program, weight_bytes
 from jaxdec.run.run import Run
-from jaxdec.studies import training_loss
+from jaxdec.studies import schedule_changes, training_loss
 from jaxdec.studies.outcome import Outcome, comparable_history, restored_step
 from jaxdec.trainer import trainer
 from jaxdec.trainer.experiment import Experiment
@@ -121,7 +122,18 @@ class Trial:
             logged=logged,
             decisions=self._decisions(ending, history),
             restored_step=restored_step(ending.records),
+            schedule_changes=self._schedule_changes(run) if run.config.restore else (),
         )
+
+    def _schedule_changes(self, run: Run) -> list[schedule_changes.Change]:
+        def find() -> list[schedule_changes.Change]:
+            describe = functools.partial(traces.describe_optimizers, run.program)
+            changes = schedule_changes.find(run.config, self.folder, describe)
+            if self.folder is not None:
+                schedule_changes.save(self.folder, changes)
+            return changes
+
+        return run.processes.on_first(find, CheckpointError)
 
     def _decisions(self, store: Store, recorded: Collection[str]) -> decisions.Decisions:
         def find() -> decisions.Decisions:

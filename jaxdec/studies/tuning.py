@@ -31,6 +31,7 @@ class MethodResult:
       best: The winning value of each tuned field. It is empty if a seed diverged at every setting.
       edges: The fields whose winning value is the smallest or the largest that was tried.
       scores: The mean criterion of each combination of values. It is infinite if a seed diverged.
+      tried: The runs behind each entry of `scores`.
       how: The criterion, or why there was no choice.
       label: The label of the runs.
       condition: The values of the conditions in which the label's runs differ.
@@ -45,6 +46,7 @@ class MethodResult:
     label: str = ""
     condition: Settings = dataclasses.field(default_factory=dict)
     undecided: Settings = dataclasses.field(default_factory=dict)
+    tried: Sequence[Sequence[Outcome]] = ()
 
     @property
     def settings(self) -> Settings:
@@ -62,6 +64,25 @@ class MethodResult:
         return conditions.row_name(
             self.label, {k: x for k, x in values.items() if k not in without}
         )
+
+    def along(self, field: str) -> list["MethodResult"]:
+        """Returns a row for each value of a tuned field, with the other fields at their best.
+
+        The winner has that value in `best`. Without such a field, the result is this row.
+        """
+        if not self.scores or field not in self.scores[0][0]:
+            return [self]
+        return [
+            MethodResult(
+                runs,
+                best=self.best if values == self.best else {},
+                label=self.label,
+                condition=self.condition,
+                undecided={field: values[field]},
+            )
+            for (values, _), runs in zip(self.scores, self.tried, strict=True)
+            if all(values[name] == x for name, x in self.best.items() if name != field)
+        ]
 
     def values(self, metric: str) -> np.ndarray:
         """Returns the final value of a metric for each seed."""
@@ -136,12 +157,13 @@ def _tuned(
     scores = [({x: own[0].settings.get(x) for x in fields}, _mean(own, criterion)) for own in tried]
     best, score = min(scores, key=lambda each: criterion.sign * each[1])
     if criterion.sign * score == math.inf:
-        return [MethodResult(tried[0], scores=scores)]
+        return [MethodResult(tried[0], scores=scores, tried=tried)]
     edges = [x for x in fields if _is_edge(best[x], [values[x] for values, _ in scores])]
     title = criteria.title(criterion.metric, is_validation=True)
     how = BY_TRAINING if criterion.metric == TRAINING_LOSS else f"Tuned on {title}."
     at_best = [run for run in reported if all(run.settings.get(x) == best[x] for x in fields)]
-    return [MethodResult(runs, best, edges, scores, how) for runs in _apart(at_best) or [[]]]
+    reported_rows = _apart(at_best) or [[]]
+    return [MethodResult(runs, best, edges, scores, how, tried=tried) for runs in reported_rows]
 
 
 def _mean(runs: Sequence[Outcome], criterion: Criterion) -> float:

@@ -21,7 +21,7 @@ from jaxdec.loop.reporting import decisions
 from jaxdec.loop.reporting.metrics import logged_by_callbacks, read_records
 from jaxdec.migration import corrections
 from jaxdec.migration import sweeps as migration
-from jaxdec.studies import conditions, edits, rows, training_loss
+from jaxdec.studies import conditions, edits, rows, schedule_changes, training_loss
 from jaxdec.studies.outcome import SPLIT, Outcome, comparable_history, restored_step
 from jaxdec.studies.sweep_workdirs import actual
 from jaxdec.workdir import workdir
@@ -267,6 +267,7 @@ def read_run(folder: storage.Path) -> Outcome:
         logged=set(logged_by_callbacks(records)),
         decisions=decisions.read(folder) if summary else decisions.Decisions(),
         restored_step=restored_step(records),
+        schedule_changes=schedule_changes.find(config, folder),
     )
 
 

@@ -30,9 +30,12 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument(
         "--x",
         default="steps",
-        help=f"the horizontal axis: {', '.join(X_AXES)}, or a condition such as data.alpha",
+        help=f"the horizontal axis: {', '.join(X_AXES)}, a tuned field such as learning_rate, or a "
+        "condition such as data.alpha",
     )
-    parser.add_argument("--y", help="the metric to compare (default: the test loss)")
+    parser.add_argument(
+        "--y", action="append", help="the metric to compare, or several (default: the test loss)"
+    )
     parser.add_argument("--reach", help="add the cost of reaching this value, in the unit of --x")
     parser.add_argument(
         "--yscale", choices=["linear", "log"], help="the scale of the figure's y axis"

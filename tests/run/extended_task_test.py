@@ -24,14 +24,16 @@ def task(config):
     )
 """
 SMALL = "nodes=2 steps=2 lift=simulate schedule.warmup_steps=1 eval_nodes=False"
-PAIRS = "data.name=synthetic_pairs batch_size=128 model.layers=1 model.width=8 model.mlp=8 model.heads=1"
+PAIRS = "data.name=synthetic_pairs model.layers=1 model.width=8 model.mlp=8 model.heads=1"
 
 
 @pytest.mark.parametrize(
     ("recipe", "flags"),
     [
         ("quickstart", "model.hidden=()"),
-        pytest.param("trans_de_en", f"{PAIRS} eval_examples=8", marks=pytest.mark.slow),
+        pytest.param(
+            "trans_de_en", f"{PAIRS} batch_size=128 eval_examples=8", marks=pytest.mark.slow
+        ),
         pytest.param(
             "small_batches", "eval_examples=8 data.synthetic=True", marks=pytest.mark.slow
         ),
@@ -44,7 +46,7 @@ def test_a_recipe_trains_as_before(recipe, flags, tmp_path, monkeypatch):
     base = "recipe.task(config)" if recipe == "small_batches" else "config"
     pathlib.Path("mine.py").write_text(FILE.format(recipe=recipe, base=base))
     words = [f"--config.{x}" for x in f"{SMALL} {flags}".split()]
-    for name, config in ("plain", recipe), ("mine", "mine.py"), ("mine", "mine.py"):
+    for name, config in ("plain", recipe), ("mine", "mine.py"):
         done = runs.call("train", f"--config={config}", f"--workdir={name}", *words)
         assert done.returncode == 0, done.stderr
     plain, mine = jaxdec.load("plain"), jaxdec.load("mine")

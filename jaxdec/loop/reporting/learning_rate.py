@@ -5,6 +5,8 @@ The optax schedule would run on a device, and so wait for the steps that are que
 
 import math
 
+from ml_collections import ConfigDict
+
 from jaxdec.algorithms import scaling
 from jaxdec.config.settings import Settings
 
@@ -16,7 +18,7 @@ def rate_at_step(settings: Settings, step: int) -> float | None:
     has_own_pace = on_clock or settings.traits.has_workers
     if settings.algorithm.is_custom or (has_own_pace and config.asynchronous.schedule == "local"):
         return None
-    rate = config.algorithm.learning_rate * _share_of_peak(settings, count)
+    rate = config.algorithm.learning_rate * share_of_peak(config, count)
     if scaled is None:
         return rate
     if has_own_pace or settings.participation < 1:  # The factor follows a node's own updates.
@@ -24,12 +26,12 @@ def rate_at_step(settings: Settings, step: int) -> float | None:
     return rate * (1 + (scaled.factor - 1) * min(count / scaling.RAMP_STEPS, 1))
 
 
-def _share_of_peak(settings: Settings, count: int) -> float:
-    """Equals `settings.unit_schedule(count)`."""
-    schedule = settings.config.schedule
+def share_of_peak(config: ConfigDict, count: int) -> float:
+    """Equals `Settings.unit_schedule(count)`."""
+    schedule = config.schedule
     if count < (warmup := schedule.warmup_steps):
         return count / warmup
-    done = min((count - warmup) / (settings.steps - warmup), 1)
+    done = min((count - warmup) / (config.steps - warmup), 1)
     return {
         "constant": 1.0,
         "cosine": 1 - (1 - schedule.end) * math.sin(done * math.pi / 2) ** 2,

@@ -298,10 +298,14 @@ def label_axes(axes: Axes, xlabel: str, ylabel: str, *, log: bool) -> None:
     axes.grid(alpha=0.25, linewidth=0.5)
 
 
-def add_legend(figure: Figure) -> None:
-    """Adds one legend above all panels. The figure grows, so that no entry or curve is hidden."""
+def add_legend(figure: Figure, last: Sequence[str] = ()) -> None:
+    """Adds one legend above all panels. The figure grows, so that no entry or curve is hidden.
+
+    The labels in `last` follow the others.
+    """
     lines = {str(line.get_label()): line for axes in figure.axes for line in axes.lines}
     labels = [label for label in lines if not re.fullmatch(r"_child\d+", label)]  # No label.
+    labels.sort(key=lambda label: label in last)
     width, height = figure.get_size_inches()
     texts = [textwrap.fill(label, int(8 * width)) for label in labels]
     widest = max((_width(line) for text in texts for line in text.splitlines()), default=0)
