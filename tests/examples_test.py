@@ -35,6 +35,7 @@ COMMANDS = [shlex.split(line, comments=True) for block in BLOCKS for line in blo
 LAST_LINES = {
     "from_scratch": r"step 500: loss 0\.[0-4]",
     "ad_psgd": r"mean model's loss 0\.[0-2]\d+, gradients per worker \[5\d(, 5\d\d){7}\]",
+    "early_stopping": r"Scores of the models kept by validation loss",
     "train": r"step 600: .* test accuracy=0\.9[5-9]",
     "decentlam": r"step 600: .* test accuracy=0\.9",
     "launch": r"step 600: .* test accuracy=0\.9[5-9]",
@@ -81,7 +82,7 @@ def run(words, folder, code=0):
 
 @pytest.mark.release
 @pytest.mark.oldest
-@pytest.mark.weekly("decentlam", "launch")
+@pytest.mark.weekly("early_stopping", "decentlam", "launch")
 @pytest.mark.parametrize(
     ("words", "last"), list(zip(COMMANDS, LAST_LINES.values(), strict=True)), ids=list(LAST_LINES)
 )

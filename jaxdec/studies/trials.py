@@ -33,7 +33,7 @@ from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.program import Program, weight_bytes
 from jaxdec.run.run import Run
 from jaxdec.studies import schedule_changes, training_loss
-from jaxdec.studies.outcome import Outcome, comparable_history, restored_step
+from jaxdec.studies.outcome import EPOCH, Outcome, comparable_history, restored_step
 from jaxdec.trainer import trainer
 from jaxdec.trainer.experiment import Experiment
 from jaxdec.workdir import lock, workdir
@@ -112,6 +112,7 @@ class Trial:
             may_wait = ending.measured is None and self.rate is not None
             self.result = ending.result if may_wait and run.processes.count == 1 else _kept(ending)
         summary = with_nan(ending.summary) | self._training_loss(ending)
+        summary.setdefault(EPOCH, run.data.steps_per_epoch())
         logged = set(logged_by_callbacks(ending.records))
         history, sent = comparable_history(ending.records), messages.describe(run)
         self.outcome = Outcome(
