@@ -1,5 +1,6 @@
 """The default value and the help text of every config field."""
 
+import functools
 from typing import Any
 
 from ml_collections import ConfigDict, FieldReference
@@ -650,3 +651,9 @@ def default_config() -> ConfigDict:
         else:
             parent[name] = placeholder(default) if isinstance(default, type) else default
     return config
+
+
+@functools.cache
+def shared_defaults() -> ConfigDict:
+    """Returns one `default_config` for all callers, who must not change it."""
+    return default_config()

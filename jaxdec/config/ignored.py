@@ -7,7 +7,7 @@ from ml_collections import ConfigDict
 from jaxdec import errors
 from jaxdec.algorithms import table
 from jaxdec.config import factories, random_graphs
-from jaxdec.config.defaults import default_config
+from jaxdec.config.defaults import shared_defaults
 from jaxdec.distributed import engine_table
 
 _ON_CLOCK = "pass clock={...} to fit or compare, or use jaxdec simulate"
@@ -38,7 +38,7 @@ def _reads(config: ConfigDict, name: str) -> bool:
 
 
 def _problems(config: ConfigDict, unread: _Unread) -> dict[str, str]:
-    default = default_config()
+    default = shared_defaults()
     return {
         name: f"{who} ignores {name}={config[name]!r}; {remedy}"
         for who, names, remedy in unread
@@ -56,7 +56,7 @@ def _harmless(config: ConfigDict) -> _Unread:
     """Yields the fields that concern only speed, or that a baseline inherits and has no use for."""
     clock, engine, who = config.clock, engine_table.row(config.engine), _engine(config)
     if not clock.enabled:
-        yield who, [f"clock.{name}" for name in default_config().clock], _ON_CLOCK
+        yield who, [f"clock.{name}" for name in shared_defaults().clock], _ON_CLOCK
     if not (clock.enabled or engine.has_workers):
         yield who, ["asynchronous.slow_factor"], f"to simulate a straggler, {_ON_CLOCK}"
     if not engine.has_workers:
@@ -95,7 +95,7 @@ def _has_usual_order(config: ConfigDict) -> bool:
 
 def _of_graph(config: ConfigDict) -> _Unread:
     if config.topology.name in (factories.CUSTOM, factories.FUNCTION):
-        unread = set(default_config().topology) - {"name", "graph", "lazy", "mean_every"}
+        unread = set(shared_defaults().topology) - {"name", "graph", "lazy", "mean_every"}
         if config.topology.name == factories.FUNCTION:
             unread.remove("redraw")
         if random_graphs.has_failures(config):

@@ -20,7 +20,7 @@ from jaxdec import algorithms, errors, limits, models
 from jaxdec.algorithms import outer_rates
 from jaxdec.config import communication, factories, random_graphs, sharing, spanning, stable_graphs
 from jaxdec.config.completion import complete_config
-from jaxdec.config.defaults import FIELDS, default_config
+from jaxdec.config.defaults import FIELDS, default_config, shared_defaults
 from jaxdec.config.settings import (
     BuiltinData,
     MeshSettings,
@@ -416,7 +416,7 @@ def _check_options(settings: Settings) -> None:
 def _check_local_steps(config: ConfigDict, settings: Settings) -> None:
     outer = config.outer
     if settings.sync is None:
-        for field, default in default_config().outer.items():
+        for field, default in shared_defaults().outer.items():
             if outer[field] != default:
                 raise ConfigError(
                     f"config.outer.{field}={outer[field]!r} only applies to local steps; set "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+import sys
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
 
@@ -74,10 +75,15 @@ def check_can_be_undirected(matrix: scipy.sparse.csr_array, name: str) -> None:
         )
 
 
+def is_networkx(graph: Any) -> bool:
+    """Returns whether `graph` is a NetworkX graph, without the slow import of that package."""
+    return "networkx" in sys.modules and isinstance(graph, nx.Graph)
+
+
 def as_matrix(graph: Any, step: int) -> scipy.sparse.csr_array:
     """Converts what a topology function returned for `step` to a sparse mixing matrix."""
     try:
-        if isinstance(graph, nx.Graph):
+        if is_networkx(graph):
             return _weights(graph)
         if isinstance(graph, Topology):
             receiver, source, weight = blocks.edges(graph, step % graph.period)
@@ -103,7 +109,7 @@ def _weights(graph: nx.Graph) -> scipy.sparse.csr_array:
 
 def labels_of(graph: Any) -> tuple[Hashable, ...] | None:
     """Returns the names of the nodes of `as_matrix(graph)`, if they have any."""
-    if isinstance(graph, nx.Graph):
+    if is_networkx(graph):
         return labels.plain(sorted(graph))
     return graph.labels if isinstance(graph, Topology) else None
 

@@ -241,7 +241,7 @@ def _as_topology(graph: Any) -> Topology:
     if isinstance(graph, Topology):
         return graph
     with factories.as_config_error():
-        if isinstance(graph, nx.Graph):
+        if changing.is_networkx(graph):
             return topology.from_networkx(graph)
         if _is_edge_list(graph):
             graph = nx.Graph(graph)
