@@ -130,7 +130,7 @@ class Reporter:
         self.context, self.traffic = context, traffic or run.traffic
         self._run, self._evaluation = run, evaluation or run.evaluator.create()
         self.is_stopped = False
-        self.step = self.saved = int(context.state.step)
+        self.step = self.saved = self._call_start = int(context.state.step)
         self.timer = SaveTimer(run.config.checkpoint_minutes)
         self.due = DueReports(False, False, False)
         self.clock = BatchClock(run.program.first_steps, WorkCounter(run.program, run.data))
@@ -142,10 +142,10 @@ class Reporter:
             tuning_checks.print_first_loss(context, self._evaluation)
 
     def advance(self, steps: int = 1) -> None:
-        """Counts completed steps, and works out whether to log, evaluate or save after the last."""
+        """Counts completed steps, and works out whether they make a log, evaluation or save due."""
         self.context.checkpoints.check()
-        self.step += steps
-        self.due = due(self._run.settings, self.step)
+        self._call_start, self.step = self.step, self.step + steps
+        self.due = due(self._run.settings, self.step, self._call_start)
         self.clock.step(steps)
         self.context.log.advance(steps)
         self.context.trace.step(self.step)
@@ -179,11 +179,7 @@ class Reporter:
         Raises:
           TrainingDivergedError: See `DivergenceTracker`.
         """
-        entries = self.window.entries()
-        self.failures.check_steps(entries, self.step)
-        if get_state is not None and self.failures.needs_state:
-            self.failures.check_state(get_state(), self.step)
-        self._count_weights(self.step, entries)
+        speed: dict[str, float] = {}
         if self.due.logs:
             tally, rate = self.clock.end_lap()
             if data_wait_seconds is not None:
@@ -191,8 +187,23 @@ class Reporter:
             if host_seconds is not None:
                 tally = tally._replace(host=host_seconds)
             speed = self.context.throughput.lap(tally, rate)
-            self.context.log.training(self.step, entries, scored=self._run.settings.scored, **speed)
-            self.window.clear()
+        for step, entries in self._logging_intervals():
+            self.failures.check_steps(entries, step)
+            if get_state is not None and self.failures.needs_state:
+                self.failures.check_state(get_state(), self.step)
+            self._count_weights(step, entries)
+            if due(self._run.settings, step).logs:
+                self.context.log.training(step, entries, scored=self._run.settings.scored, **speed)
+                self.window.drop(len(entries))
+
+    def _logging_intervals(self) -> Iterator[tuple[int, Entries]]:
+        """Divides the window at the logging steps that the latest call has passed."""
+        entries, every = self.window.entries(), self._run.settings.log_every
+        for step in range((self._call_start // every + 1) * every, self.step, every):
+            later = self.step - step
+            yield step, entries[:-later]
+            entries = entries[-later:]
+        yield self.step, entries
 
     @property
     def revises(self) -> bool:

@@ -28,6 +28,7 @@ from jaxdec.xla.simulation.per_node import SimulatedFunction
 from jaxdec.xla.simulation.small_programs import SmallProgram
 
 CALL_SECONDS = 0.25  # The time that a call should take at most.
+LOGS_PER_CALL = 5  # The most logging intervals in a call, whose batches are in memory together.
 
 Metrics = dict[str, jax.Array]
 Loader = Callable[[int, int], data.Batch]
@@ -98,7 +99,8 @@ class StepLoop:
         settings = program.settings
         fitting = program.small_bytes // max(1, execution.input_bytes(program))
         # XLA would compile a different body for a loop of one step.
-        self.capacity = max(2, min(fitting, *intervals(settings)))
+        log_every, *others = intervals(settings)
+        self.capacity = max(2, min(fitting, LOGS_PER_CALL * log_every, *others))
         self._rows = self.capacity * settings.nodes
         self._takes_rounds = takes_rounds = rounds == "data"
         distinct, branches = np.unique(program.phases, return_inverse=True)
@@ -204,8 +206,8 @@ class StepLoop:
 class StepsPerCall:
     """Chooses how many steps each call takes.
 
-    A call ends where the run logs, evaluates or saves. It also ends after about `CALL_SECONDS`, so
-    that Ctrl-C and SIGTERM act promptly.
+    A call ends where the run evaluates or saves. It also ends after about `CALL_SECONDS`, so that
+    Ctrl-C and SIGTERM act promptly.
 
     Args:
       settings: The settings of a run.
@@ -220,7 +222,7 @@ class StepsPerCall:
         clock: Callable[[], float] = time.perf_counter,
     ):
         self._steps = settings.steps
-        self._intervals = intervals(settings)
+        _, *self._intervals = intervals(settings)
         # A profile shows calls, not the steps within them.
         self._capacity = loop.capacity if loop and not settings.profile_steps else 1
         self._clock = clock

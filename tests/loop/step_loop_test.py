@@ -9,7 +9,9 @@ import optax
 import pytest
 
 import jaxdec
+from jaxdec.errors import TrainingDivergedError
 from jaxdec.loop import step_loop
+from jaxdec.loop.reporting.metrics import read_records
 from tests.support import runs
 
 X = np.random.default_rng(0).normal(size=(50, 3)).astype(np.float32)
@@ -71,7 +73,7 @@ def test_a_loop_computes_what_single_steps_do(source, options, counts):
     expected = fit(train=SOURCES[source], disable_passes="step_loop", **options)
     assert not counts
     found = fit(train=SOURCES[source], **options)
-    assert counts == [1, 1, 4, 4, 2, 6, 2, 3]
+    assert counts == [1, 1, 8, 10, 3]  # The logs of steps 6, 12 and 18 come from within calls.
     np.testing.assert_allclose(found.node(2), expected.node(2), 1e-5)
     for name, curve in runs.untimed(expected.history).items():
         assert found.history[name].keys() == curve.keys()
@@ -170,3 +172,14 @@ def test_a_call_is_short_enough_for_ctrl_c(step_seconds, log_every, monkeypatch)
     assert sum(taken) == 2000
     assert max(taken) * step_seconds <= max(0.25, step_seconds)
     assert step_seconds > 1e-3 or len(taken) < 35
+
+
+def test_a_run_that_diverges_within_a_call_keeps_its_earlier_logs(tmp_path, counts):
+    def failing(w, x, step):
+        return (w**2).sum() / (step < 7)
+
+    fields = dict(train=X, nodes=4, batch_size=8, steps=12, log_every=2, lift="simulate")
+    with pytest.raises(TrainingDivergedError, match="not finite at step 8"):
+        jaxdec.fit(np.ones(3, "f"), failing, workdir=tmp_path, verbose=False, **fields)
+    assert counts == [1, 1, 10]
+    assert [record["step"] for record in read_records(tmp_path)] == [2, 4, 6]

@@ -132,9 +132,9 @@ class MetricBuffer:
             self._own = []
         return list(self._entries)
 
-    def clear(self) -> None:
-        """Empties the buffer."""
-        self._entries = []
+    def drop(self, count: int) -> None:
+        """Removes the first `count` of the `entries`."""
+        del self._entries[:count]
 
 
 def failed_nodes(entry: Mapping[str, Sequence[float]], scored: Any = None) -> list[int]:
@@ -250,7 +250,8 @@ class RunLog:
         with as_checkpoint_error(f"writing {self._folder}"):
             self._mirror = self._outputs.enter_context(storage.Mirror(self._folder))
             path = self._mirror.folder / "metrics.jsonl"
-            write_records(path, self.history)
+            if self.history or path.exists():
+                write_records(path, self.history)
             # Unbuffered, so that a write fails at its own step, and closing does not repeat it.
             self._file, self._events = (
                 self._outputs.enter_context(open(each, "ab", buffering=0))  # noqa: SIM115
@@ -364,10 +365,9 @@ class RunLog:
             record["train/learning_rate"] = rate  # A metric of the user's loss may replace it.
         for name, value in self.amend(step, metrics).items():
             value = np.asarray(value, np.float64)
-            found = value.astype(object)
-            found[np.isnan(value)] = None  # JSON has no NaN
-            record[name] = found.tolist()
-        record = with_nan(record)
+            if value.ndim and np.isnan(value).any():  # JSON has no NaN. See `with_null` too.
+                value = np.where(np.isnan(value), np.array(None), value)
+            record[name] = value.tolist()
         self._write(record)
         if "train/loss" in record:
             self.on_loss(record["train/loss"])
