@@ -4,6 +4,7 @@ Failed reads are retried, and I/O failures become one-line `CheckpointError`s.
 """
 
 import contextlib
+import contextvars
 import errno
 import fnmatch
 import hashlib
@@ -16,6 +17,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent import futures
 from typing import Any, Self
 
 from etils import epath
@@ -45,6 +47,8 @@ RETRY_SECONDS = (0.2, 1.0, 4.0)  # Pauses between the attempts to read.
 _CORRUPTION = ("DATA_LOSS", "NOT_FOUND", "OUT_OF_RANGE")
 
 _guards: dict[str, Callable[[bool], None]] = {}  # By folder. See `guarded`.
+_sync_later = contextvars.ContextVar[Callable[[Path], None] | None]("sync_later", default=None)
+_SYNCS = 8  # The most files that `syncing_together` waits for at a time.
 
 
 class _StrictPath(gpath.PosixGPath):
@@ -219,6 +223,30 @@ def check_may_write(target: Path, *, waits: bool = True) -> None:
             guard(waits)
 
 
+@contextlib.contextmanager
+def syncing_together() -> Iterator[None]:
+    """Lets this thread go on while the disk stores the new files of `write_atomically`.
+
+    The end of the block waits for all. Until then, a power failure can leave such a file empty, but
+    a kill cannot. A file that replaces another is still stored first.
+    """
+    started: list[tuple[Path, futures.Future[None]]] = []
+    with futures.ThreadPoolExecutor(_SYNCS, "sync") as pool:
+        token = _sync_later.set(lambda path: started.append((path, pool.submit(_sync, path))))
+        try:
+            yield
+        finally:
+            _sync_later.reset(token)
+    for target, each in started:
+        with as_checkpoint_error(f"writing {target}"):
+            each.result()
+
+
+def _sync(target: Path) -> None:
+    with contextlib.suppress(FileNotFoundError), open(target, "rb") as file:  # It may have moved.
+        os.fsync(file.fileno())
+
+
 def write_atomically(target: Path, content: bytes, *, mode: int = USUAL_MODE) -> None:
     """Writes a file so that readers see either all of it or its previous version.
 
@@ -229,7 +257,9 @@ def write_atomically(target: Path, content: bytes, *, mode: int = USUAL_MODE) ->
         with as_os_error():
             target.write_bytes(content)
         return
-    partial = target.with_suffix(".partial")
+    partial, sync_later = target.with_suffix(".partial"), _sync_later.get()
+    if sync_later and target.exists():
+        sync_later = None
     try:
         if mode != USUAL_MODE:
             partial.unlink(missing_ok=True)
@@ -237,12 +267,15 @@ def write_atomically(target: Path, content: bytes, *, mode: int = USUAL_MODE) ->
         with partial.open("wb") as file:
             file.write(content)
             file.flush()
-            os.fsync(file.fileno())  # Otherwise a power failure can leave the target empty.
+            if sync_later is None:  # Without this, a power failure can leave the target empty.
+                os.fsync(file.fileno())
     except OSError:
         with contextlib.suppress(OSError):  # It would keep a full disk full.
             partial.unlink()
         raise
     os.replace(partial, target)
+    if sync_later is not None:
+        sync_later(target)
 
 
 def digest(path: PathLike) -> str:

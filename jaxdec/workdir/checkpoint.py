@@ -84,8 +84,9 @@ def check_locks(folder: storage.Path) -> None:
     if storage.is_remote(folder):
         return
     with tempfile.TemporaryDirectory(dir=storage.absolute(folder)) as probe:
+        spec = {"driver": "file", "path": f"{probe}/", "file_io_sync": False}
         try:
-            ts.KvStore.open({"driver": "file", "path": f"{probe}/"}).result()["probe"] = b""
+            ts.KvStore.open(spec).result()["probe"] = b""
         except ValueError as error:
             if "Failed to lock" in str(error):  # The save itself reports any other failure.
                 raise ConfigError(
@@ -139,7 +140,7 @@ class Checkpoints:
         self.workdir, self._folder = folder, folder / "checkpoints"
         self._summing: threading.Thread | None = None
         self._cancelled = threading.Event()
-        self._has_saved = False
+        self._lacks_checksums = False
         self._streams = streams or self.is_alone
         self._keep_every = keep_every
         self._previous = start  # The step of the latest save.
@@ -238,7 +239,7 @@ class Checkpoints:
             storage.check_may_write(self._folder)
             if not self._manager.save(step, args=items) and not is_repeated:
                 raise FileExistsError(f"it already holds one of step {self._manager.latest_step()}")
-            self._has_saved = True
+            self._lacks_checksums = True
             self._start_checksums(unfinished=step)
         if self._streams:
             Checkpoints.wait(self)
@@ -264,13 +265,20 @@ class Checkpoints:
         if self._manager.has_failed:
             Checkpoints.wait(self)
 
-    def close(self) -> None:
-        """Waits for pending saves, and raises a `CheckpointError` if one of them failed."""
+    def start_closing(self) -> None:
+        """Waits for the last save, and starts the checksums for which `close` will wait."""
         with as_checkpoint_error(self._writing):
             self._manager.wait_until_finished()
-            if self._has_saved and not self._cancelled.is_set():
+            if self._lacks_checksums and not self._cancelled.is_set():
                 self._join()
                 self._start_checksums()
+                self._lacks_checksums = False
+
+    def close(self) -> None:
+        """Waits for pending saves, and raises a `CheckpointError` if one of them failed."""
+        Checkpoints.start_closing(self)
+        with as_checkpoint_error(self._writing):
+            if not self._cancelled.is_set():
                 self._join()
             self._manager.close()
 
@@ -337,6 +345,9 @@ class InMemory:
 
     def check(self) -> None:
         """Does nothing, because no background write can fail."""
+
+    def start_closing(self) -> None:
+        """Does nothing, because there are no checksums."""
 
     def close(self) -> None:
         """Does nothing, because there are no pending writes."""

@@ -4,6 +4,7 @@ import dataclasses
 import errno
 import os
 import pathlib
+import threading
 
 import jax.numpy as jnp
 import numpy as np
@@ -138,3 +139,27 @@ def test_a_damaged_summary_is_one_line_whose_remedy_works():
                 use("run")
     path.unlink()
     assert _fit("run").summary["eval/loss"] == score
+
+
+def test_new_files_are_synced_together_and_a_failure_is_raised(tmp_path, monkeypatch):
+    new, old, may_go_on = tmp_path / "new.json", tmp_path / "old.json", threading.Event()
+    old.write_bytes(b"1")
+    replaced = []
+
+    def fsync(descriptor):
+        if os.fstat(descriptor).st_size == 2:
+            replaced.append(old.read_bytes())
+        else:
+            may_go_on.wait()
+            raise OSError(errno.EIO, "Input/output error")
+
+    def write():
+        with storage.syncing_together():
+            storage.write_atomically(new, b"333")
+            storage.write_atomically(old, b"22")
+            may_go_on.set()
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    with pytest.raises(CheckpointError, match=r"writing .*new\.json failed: .*Input/output"):
+        write()
+    assert (new.read_bytes(), old.read_bytes(), replaced) == (b"333", b"22", [b"1"])
