@@ -227,6 +227,7 @@ class Settings:
     needs_whole_step: bool = False
     shared_state: frozenset[str] = frozenset()  # The names of the state that the nodes average.
     has_infinite: bool = False  # Whether the trained parameters begin with infinite entries.
+    is_graph_passed: bool = False  # Whether `graph_is_data` even for a fixed graph, if possible.
     loss_weights: tuple[float, ...] = ()  # See `run.loss_weights`. Empty if the mixing has none.
 
     @property
@@ -288,8 +289,9 @@ class Settings:
             return False
         if self.has_references:  # The compiled step must know each node's neighbours.
             return False
-        rounds = len(self.topology.distinct_phases)
-        return self.graphs is not None or self.has_masses or rounds > self.max_executables
+        if self.is_graph_passed or self.graphs is not None or self.has_masses:
+            return True
+        return len(self.topology.distinct_phases) > self.max_executables
 
     @property
     def rounds(self) -> tuple[int, ...]:

@@ -1,11 +1,9 @@
 """Synchronous training in which one compiled step updates all nodes."""
 
 import functools
-from typing import Any
 
 from jaxdec import storage
 from jaxdec.distributed import hosts
-from jaxdec.errors import TrainingDivergedError
 from jaxdec.loop import lockstep, memory_check, start_up, step_loop
 from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.first_host_store import store_for
@@ -30,18 +28,16 @@ def train_run(run: Run, folder: storage.Path | None) -> Store:
 
     with start_run(store, compiled) as context, hosts.blaming_lost_hosts():
         if context is not None:
-            store.measured = train(context, compiled())
+            train(context, compiled()).finish(0, store)
     return store
 
 
-def train(context: RunContext, loop: step_loop.StepLoop | None = None) -> dict[str, Any]:
-    """Trains all nodes synchronously, and returns throughput and traffic figures.
+def train(context: RunContext, loop: step_loop.StepLoop | None = None) -> lockstep.Lockstep:
+    """Trains all nodes synchronously until the run ends.
 
     `loop` is the run's loop over steps, if that has been compiled already.
     """
     group = lockstep.Lockstep([context], loop=loop)
     group.reporters[0].prepare_evaluation(context.state)
     lockstep.train([group], DeviceData())
-    if isinstance(ending := group.endings()[0], TrainingDivergedError):
-        raise ending
-    return ending
+    return group

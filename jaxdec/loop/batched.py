@@ -1,6 +1,7 @@
 """Trains several single-device runs that differ only in seed and learning rate, compiling once."""
 
 import copy
+import dataclasses
 import functools
 import hashlib
 from collections.abc import Callable, Hashable, Sequence
@@ -12,6 +13,7 @@ import numpy as np
 
 from jaxdec import data
 from jaxdec._typing import PyTree
+from jaxdec.config import random_graphs
 from jaxdec.config.settings import Settings
 from jaxdec.loop import step_loop
 from jaxdec.run import execution
@@ -99,12 +101,26 @@ def code_of(program: Program) -> Hashable:
 
 def rounds_of(program: Program) -> Hashable:
     """Returns a value that is equal for runs of one family whose steps communicate alike."""
+    settings, graphs = program.settings, program.settings.graphs
+    if random_graphs.redraw(settings.config) and not (graphs and settings.graph_is_data):
+        return settings.seed  # The step may hold its graph. `SharedPrograms.digest` can tell.
     if program.dynamic_rounds is None:
         return None
-    graphs = program.settings.graphs
     # A method may ask for the graphs of other rounds, which the program then holds.
     held = graphs.digest() if graphs and program.algorithm.has_method else None
     return program.dynamic_rounds.bounds, held, program.topology.period, program.topology.means
+
+
+def may_pass_graph(program: Program) -> bool:
+    """Returns whether a graph that is drawn for each seed may become an argument of the step."""
+    settings = program.settings
+    # A deterministic run has the bits of its own call of `fit`.
+    if random_graphs.redraw(settings.config) != "run" or settings.deterministic:
+        return False
+    # If the graph is an argument, a method's nodes cannot choose different rounds.
+    may_choose = program.algorithm.has_method and len(settings.topology.distinct_phases) > 1
+    is_possible = dataclasses.replace(settings, is_graph_passed=True).graph_is_data
+    return is_possible and can_share_step(program) and not may_choose
 
 
 def have_same_frozen(runs: Sequence[Run]) -> bool:
@@ -187,8 +203,7 @@ class SharedPrograms:
         """Starts to compile for its own run, so that further runs can be built meanwhile."""
         run, program = self._run, self._run.program
         if program.is_small and program.placement.platform == "cpu" and can_share_step(program):
-            others = jax.device_put((program.model.frozen, rate_and_seed(run.settings, rate)))
-            others = *others, *program.round_arguments(0)
+            others = self._others(rate)
             chosen = execution.choose(program, run.data, self.step_one, state, *others)
             if chosen.steps == "loop":
                 loop = self.loop(chosen.rounds, is_stacked=False)
@@ -196,6 +211,19 @@ class SharedPrograms:
                 self._evaluation.prepare(
                     state.params, state.statistics, program.node_weights(state)
                 )
+
+    def digest(self, state: TrainState, rate: float) -> Hashable:
+        """Returns a value that is equal for two runs only if one's step can serve the other."""
+        program = self._run.program
+        arguments = state, program.step_batch(), *self._others(rate)
+        lowered = (self.step_one.lower(*arguments, phase=x) for x in sorted(set(program.phases)))
+        return program.phases, tuple(map(internals.program_key, lowered))
+
+    def _others(self, rate: float) -> tuple[PyTree, ...]:
+        """Returns the arguments of its own run's first step that follow the batch."""
+        program = self._run.program
+        others = jax.device_put((program.model.frozen, rate_and_seed(program.settings, rate)))
+        return *others, *program.round_arguments(0)
 
     def evaluation(self, run: Run) -> Evaluation:
         """Returns an evaluator for the run's own test data.

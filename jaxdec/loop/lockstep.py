@@ -19,9 +19,11 @@ from jaxdec.errors import CheckpointError, TrainingDivergedError, TrainingInterr
 from jaxdec.loop.batched import SharedPrograms
 from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.reporter import Reporter
+from jaxdec.loop.results.collect import Model, on_host
 from jaxdec.loop.run_context import RunContext
 from jaxdec.loop.step_loop import StepLoop
 from jaxdec.loop.stepper import Stepper
+from jaxdec.loop.store import Store
 
 # After SIGTERM, a process waits this long for the others before a step, and this often in vain.
 BARRIER_SECONDS, BARRIER_ATTEMPTS = 3.0, 2
@@ -77,11 +79,12 @@ class Lockstep:
         """Starts the next steps, and returns how many all runs take together."""
         stepper, step, first = self.stepper, self.step, next(iter(self.active.values()))
         count = 1 if first.context.terminated.is_set() else stepper.next_count(step)
-        batches = {}
+        batches, last = {}, jax.tree.leaves(self._pending and self._pending[0])[-1:]
         with self._stopping_together(first.context.terminated):
             for i, reporter in self.active.items():
                 load, phase = functools.partial(self._load, i, count), stepper.phase(step)
-                batches[i] = stepper.put(reporter.clock.fetch(load, self._pending, phase))
+                batches[i] = reporter.clock.fetch(load, last, phase)
+            batches = stepper.put(batches)
         self._is_intact = False
         with first.clock.dispatching(self._pending):
             result = stepper(batches, step, count)
@@ -168,13 +171,30 @@ class Lockstep:
                     reporter.failures.check_steps(entries := reporter.window.entries(), self.step)
                     reporter.save(self.step, self.stepper.state(i), entries)
 
-    def endings(self) -> list[dict[str, Any] | TrainingDivergedError]:
-        """Returns each run's error if it diverged, or else its traffic and the speed of all."""
+    def measured(self, run: int) -> dict[str, Any]:
+        """Returns the traffic of a run that has ended, and the speed of all.
+
+        Raises:
+          TrainingDivergedError: The run has diverged.
+        """
+        if run in self._diverged:
+            raise self._diverged[run]
         last = max(self.reporters, key=lambda reporter: reporter.step)
         speed = len(self.reporters) * last.clock.steps_per_second
-        how: dict[str, Any] = {"execution": dataclasses.asdict(self.stepper.execution)}
-        ended = enumerate(self.reporters)
-        return [self._diverged.get(i) or reporter.measured(speed) | how for i, reporter in ended]
+        how = {"execution": dataclasses.asdict(self.stepper.execution)}
+        return self.reporters[run].measured(speed) | how
+
+    def finish(self, run: int, store: Store) -> None:
+        """Gives a run's store the result of `measured`, and its models if they are simulated."""
+        store.measured = self.measured(run)
+        # The state of a run that has stopped early is only in its checkpoint.
+        if run in self.active and self._placement.mesh is None and self._processes.count == 1:
+            store.final = functools.cache(functools.partial(self._final_models, run))
+
+    def _final_models(self, run: int) -> tuple[Model, Model]:
+        with self.scope():
+            state = self.stepper.state(run)
+            return on_host((state.evaluated, self.reporters[run].mean_model(state)))
 
     @contextlib.contextmanager
     def _stopping_together(self, terminated: threading.Event) -> Iterator[None]:

@@ -171,9 +171,11 @@ class Stepper:
             with contextlib.suppress(ConfigError):  # The call itself reports bad data.
                 self.load(0, step, count)
 
-    def put(self, batches: data.Batch) -> data.Batch:
-        """Moves the result of `load` to where a call needs it."""
-        return self._calls.put(batches)
+    def put(self, batches: Mapping[int, data.Batch]) -> dict[int, data.Batch]:
+        """Moves each run's result of `load` to where a call needs it. Runs may share theirs."""
+        distinct = {id(own): own for own in batches.values()}
+        moved = {key: self._calls.put(own) for key, own in distinct.items()}
+        return {run: moved[id(own)] for run, own in batches.items()}
 
     def __call__(self, batches: Mapping[int, data.Batch], step: int, count: int) -> Any:
         """Starts `count` steps of the runs in `batches`, and returns without waiting for them.

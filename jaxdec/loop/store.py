@@ -58,8 +58,8 @@ class Store:
       checkpoints: Saves the state, once the run has started.
       records: The logged metrics, once the run has ended.
       kept: The model that a callback such as `KeepBest` selected, if there is no workdir.
-      final: The last models of the nodes, stacked, and their mean, if training has left them in
-        host memory. The result then does not read them from the workdir.
+      final: Returns the last models of the nodes, stacked, and their mean, if training has left
+        them in memory. The result then does not read them from the workdir.
       measured: The figures that the training loop returned. Setting them finishes the run.
       summary: The summary, which is empty until the run has finished.
       rescoring: How to score the run again, if `open` finds it finished with another scoring.
@@ -71,7 +71,7 @@ class Store:
     checkpoints: Checkpoints | InMemory
     records: list[dict[str, Any]]
     kept: best.Best | None = None
-    final: tuple[Model, Model] | None = None
+    final: Callable[[], tuple[Model, Model]] | None = None
     measured: dict[str, Any] | None = None
     summary: dict[str, Any]
     rescoring: scoring_changes.Plan | None = None
@@ -347,14 +347,15 @@ class Store:
 
     def _collect(self) -> Result:
         saved: stored.StoredState | TrainState | None
-        gathered: tuple[Any, Model] | None
+        gathered: tuple[Any, Model] | None = self.final() if self.final else None
         if self.folder is None:
             assert isinstance(self.checkpoints, InMemory)
-            saved, gathered = self.checkpoints.state, self.final
+            saved = self.checkpoints.state
+        elif gathered is None:
+            saved = stored.latest(self.folder)
         else:
-            saved, gathered = stored.latest(self.folder), None
-            if self.final is not None:
-                gathered = by_node(self.final[0], self.run.settings.nodes), self.final[1]
+            saved = stored.StoredState(self.folder, self.summary["steps"], [self.folder])
+            gathered = by_node(gathered[0], self.run.settings.nodes), gathered[1]
         return collect_result(self.run, self.folder, saved, self.records, self.summary, gathered)
 
 

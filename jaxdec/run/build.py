@@ -389,8 +389,16 @@ def _with_hierarchy(
 
 def with_masses(run: Run) -> Run:
     """Returns a copy of a run whose step takes the nodes' masses, and has the same state."""
+    return _with_settings(run, with_loss_weights(run.settings, (1.0,) * run.settings.nodes))
+
+
+def with_graph_passed(run: Run) -> Run:
+    """Returns a copy of a run whose step takes its graph as data, and has the same state."""
+    return _with_settings(run, dataclasses.replace(run.settings, is_graph_passed=True))
+
+
+def _with_settings(run: Run, settings: Settings) -> Run:
     program = run.program
-    settings = with_loss_weights(run.settings, (1.0,) * run.settings.nodes)
     gossip = _gossip(settings, program.objective, program.placement, program.gossip.specs)
     algorithm = dataclasses.replace(program.algorithm, settings=settings, found=None)
     if algorithm.has_method:  # What its steps send may depend on the graph.

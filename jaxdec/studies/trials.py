@@ -13,7 +13,6 @@ from rich.console import Console
 
 from jaxdec import engines, storage
 from jaxdec._arrays import tree_bytes
-from jaxdec.config import random_graphs
 from jaxdec.console import ProgressBar, silenced
 from jaxdec.errors import CheckpointError, ConfigError, TrainingDivergedError
 from jaxdec.identity import traces
@@ -21,13 +20,13 @@ from jaxdec.loop import batched, idle_devices, lifecycle, lockstep, memory_check
 from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.reporting import decisions
 from jaxdec.loop.reporting.metrics import logged_by_callbacks, with_nan
-from jaxdec.loop.results import collect
 from jaxdec.loop.results.result import Result
 from jaxdec.loop.run_context import RunContext, keeping_compiled, no_gc_of_existing_objects
 from jaxdec.loop.store import Store
 from jaxdec.migration import corrections
 from jaxdec.models import builders
 from jaxdec.run import device_memory, execution, loss_weights
+from jaxdec.run.build import with_graph_passed
 from jaxdec.run.memo import Memo
 from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.program import Program, weight_bytes
@@ -94,12 +93,6 @@ class Trial:
         self.when_built()
         return dataclasses.replace(run, draws_plots=False, is_ongoing=self.is_ongoing)
 
-    def keep_models(self, store: Store, group: lockstep.Lockstep, index: int) -> None:
-        """Gives the store the final models of the group's run `index`, if `end` will need them."""
-        if self.keeps_result or self.is_scored:
-            state = group.stepper.state(index)
-            store.final = collect.on_host((state.evaluated, group.active[index].mean_model(state)))
-
     def end(self, run: Run, ending: Store | TrainingDivergedError) -> None:
         """Takes the outcome from the store of the finished run, or from its error."""
         self.metrics = tuple(run.program.objective.metrics)
@@ -153,7 +146,7 @@ class Trial:
         known = run.processes.on_first(lambda: training_loss.read(self.folder), CheckpointError)
         if known:
             return known
-        mean = store.final[1] if store.final else (self.result or store.result)()._mean
+        mean = store.final()[1] if store.final else (self.result or store.result)()._mean
         if run.data.streams():  # Training has used up their first batches.
             run = dataclasses.replace(run, data=self.experiment().build(run.processes).data)
         return training_loss.compute(run, mean, self.folder)
@@ -229,6 +222,13 @@ class TrialFamily:
             run.shared["code"] = batched.code_of(run.program)
         return run.shared["code"] if self.code_may_differ else self, run.settings.loss_weights
 
+    def for_sharing(self, context: RunContext) -> RunContext:
+        """Makes a graph that each seed draws an argument of the step, so that they can share it."""
+        run = context.run
+        if self._shares and context.revision is None and batched.may_pass_graph(run.program):
+            return dataclasses.replace(context, run=with_graph_passed(run))
+        return context
+
     def programs(self, run: Run) -> batched.SharedPrograms | None:
         """Returns jitted functions for the runs with the code of `run`, if they can share any."""
         return batched.SharedPrograms(run, self._with_rate) if self._shares else None
@@ -262,10 +262,7 @@ def _is_measured(program: Program) -> bool:
 
 def _batch_size(run: Run, count: int, most: int) -> int:
     """Returns how many of `count` runs like `run` train together, or 0 if each trains alone."""
-    settings = run.settings
-    # A batch shares its graph, unless that is an argument of the step.
-    is_argument = settings.graphs is not None and settings.graph_is_data
-    if not batched.can_batch(run.data) or (random_graphs.redraw(run.config) and not is_argument):
+    if not batched.can_batch(run.data):
         return 0
     if run.program.placement.mesh is None:
         return min(most, max(1, capacity(run.program)))
@@ -370,12 +367,12 @@ def _turns(batches: Sequence[_Batch], devices: int) -> list[Sequence[_Batch]]:
 
 
 def _filling(batches: Sequence[_Batch], devices: int) -> Iterator[list[_Batch]]:
-    """Yields one batch for each device at a time, and for accelerators as many more as fit."""
+    """Yields one batch for each device at a time, and as many more as fit."""
     chosen: list[_Batch] = []
     used = 0.0
     for turn in _turns(batches, devices):
         share = max(len(batch.trials) / batch.family.capacity for batch in turn)
-        if chosen and (used + share > 1 or device_memory.limit() is None):
+        if chosen and used + share > 1:
             yield chosen
             chosen, used = [], 0.0
         chosen, used = [*chosen, *turn], used + share
@@ -431,9 +428,13 @@ class _Device:
         """Returns a run's programs. They are new unless an earlier run has the same code."""
         key = batch.family, batch.rate, (code, batched.rounds_of(context.run.program))
         if key not in self._programs:
-            self._programs[key] = programs = batch.family.programs(context.run)
-            if programs is not None:
-                programs.prepare(context.state, rate)
+            programs = new = batch.family.programs(context.run)
+            if new is not None and context.run.settings.is_graph_passed:
+                same_step = batch.family, batch.rate, (code, new.digest(context.state, rate))
+                programs = self._programs.setdefault(same_step, new)
+            self._programs[key] = programs
+            if new is not None and programs is new:
+                new.prepare(context.state, rate)
         return self._programs[key]
 
     def keep_only(self, used: Collection[batched.SharedPrograms | None]) -> None:
@@ -451,11 +452,12 @@ def _train_in_turns(
     turns, on_device = list[_Turn](), DeviceData()
     with contextlib.ExitStack() as stack:
         # Runs must end in the opposite order in which they start, as they install signal handlers.
-        for some in reversed(_turns(batches, len(devices))):
-            turn = stack.enter_context(_Turn())
-            if not turn.build(devices, some, is_first=not turns):
-                return False
-            turns.append(turn)
+        with storage.syncing_together():
+            for some in reversed(_turns(batches, len(devices))):
+                turn = stack.enter_context(_Turn())
+                if not turn.build(devices, some, is_first=not turns):
+                    return False
+                turns.append(turn)
         for device in devices:
             device.keep_only([programs for turn in turns for programs in turn.programs])
         while turns:
@@ -497,12 +499,13 @@ class _Turn(contextlib.ExitStack):
                     shared = trial.memo.setdefault(code, run.shared, (model.params, model.frozen))
                     stores[trial] = Store(dataclasses.replace(run, shared=shared), trial.folder)
                     if context := self.enter_context(lifecycle.start_run(stores[trial])):
-                        contexts[trial] = context
+                        contexts[trial] = context = batch.family.for_sharing(context)
                         # A kill can leave runs at different steps.
                         start = int(context.state.step)
                         programs = device.programs(batch, code, context, trial.rate or 0.0)
-                        alike[programs, start].append(trial)
-                for (programs, _), trials in alike.items():
+                        rounds = None if programs else batched.rounds_of(context.run.program)
+                        alike[programs, start, rounds].append(trial)
+                for (programs, *_), trials in alike.items():
                     members = [contexts[trial] for trial in trials]
                     rates = [trial.rate or 0.0 for trial in trials]
                     self._groups[lockstep.Lockstep(members, programs, rates, scope=scope)] = trials
@@ -516,16 +519,16 @@ class _Turn(contextlib.ExitStack):
         bar.advance(sum(group.step * len(trials) for group, trials in groups.items()))
         lockstep.train(list(groups), on_device, bar.advance)
         for group, trials in groups.items():
-            for i, (trial, ending) in enumerate(zip(trials, group.endings(), strict=True)):
-                if isinstance(ending, TrainingDivergedError):
-                    trial.end(stores[trial].run, ending)
-                    continue
-                stores[trial].measured = ending
-                if i in group.active:  # Otherwise it has stopped early.
-                    with group.scope():
-                        trial.keep_models(stores[trial], group, i)
+            for i, trial in enumerate(trials):
+                try:
+                    group.finish(i, stores[trial])
+                except TrainingDivergedError as error:
+                    trial.end(stores[trial].run, error)
         bar.advance(end - bar.completed)
-        self.close()
-        for trial, store in stores.items():
-            if store.summary:
-                trial.end(store.run, store)
+        for store in stores.values():
+            store.checkpoints.start_closing()
+        with storage.syncing_together():
+            self.close()
+            for trial, store in stores.items():
+                if store.summary:
+                    trial.end(store.run, store)

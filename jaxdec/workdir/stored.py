@@ -134,21 +134,23 @@ class StoredState:
         self._folders = [storage.absolute(folder) for folder in folders]
         self._paths = [folder / "checkpoints" / str(step) for folder in self._folders]
         self._is_verified = False
+        self._pinned: bytes | None = None
 
     @functools.cached_property
-    def _opened(self) -> tuple[PyTree, bytes | None]:
-        """The saved arrays, and the manifest of the checkpoint at the time they were opened."""
+    def _opened(self) -> PyTree:
+        """The saved arrays."""
+        self._check_unchanged("the state")
         with self._reading():
-            tree, manifest = open_tree([path / "state" for path in self._paths]), self._manifest()
+            tree = open_tree([path / "state" for path in self._paths])
         has_one_row = any(x.shape[0] == 1 for x in jax.tree.leaves(tree["params"]))
         if has_one_row and (nodes := self.log().get("nodes")):
             tree = jax.tree.map(functools.partial(_for_all, nodes), tree)
-        return tree, manifest
+        return tree
 
     @functools.cached_property
     def tree(self) -> PyTree:
         """The saved `TrainState`, as nested dicts of `StoredArray`s."""
-        tree, masses = dict(self._opened[0]), self._masses
+        tree, masses = dict(self._opened), self._masses
         for part, weights in dict(params=self.weights, statistics=masses, opt_state=masses).items():
             if weights is not None and part in tree:
                 weighted = functools.partial(dataclasses.replace, weights=weights / weights.mean())
@@ -174,7 +176,7 @@ class StoredState:
     @functools.cached_property
     def nodes(self) -> int:
         """The number of saved nodes."""
-        return jax.tree.leaves(self._opened[0]["params"])[0].shape[0]
+        return jax.tree.leaves(self._opened["params"])[0].shape[0]
 
     @functools.cached_property
     def weights(self) -> Any:
@@ -182,7 +184,7 @@ class StoredState:
 
         They are the run's masses, times the weights of a push-sum algorithm such as `sgp`.
         """
-        weights = push_weights(self._opened[0].get("opt_state"), self._opened[0]["params"])
+        weights = push_weights(self._opened.get("opt_state"), self._opened["params"])
         if weights is None or not self.log().get("pushes", True):
             return self._masses
         with self._reading():
@@ -295,11 +297,7 @@ class StoredState:
         """
         if not -self.nodes <= i < self.nodes:
             raise IndexError(f"node {i} does not exist; the run has {self.nodes} nodes")
-        if self._manifest() != self._opened[1]:
-            raise CheckpointError(
-                f"node {i} cannot be read because its checkpoint {self._paths[0]} was "
-                "deleted or replaced after it was opened; call jaxdec.load again"
-            )
+        self._check_unchanged(f"node {i}")
         with self._reading():
             return jax.tree.map(lambda x: row_of(x, i % self.nodes), arrays)
 
@@ -330,6 +328,19 @@ class StoredState:
 
         with self._reading():
             return array_names.map_named(leaf, like)
+
+    def pin(self) -> None:
+        """Makes later reads fail if the checkpoint is replaced. The first read does that too."""
+        if self._pinned is None:
+            self._pinned = self._manifest()
+
+    def _check_unchanged(self, what: str) -> None:
+        self.pin()
+        if self._manifest() != self._pinned:
+            raise CheckpointError(
+                f"{what} cannot be read because its checkpoint {self._paths[0]} was "
+                "deleted or replaced after it was opened; call jaxdec.load again"
+            )
 
     def _manifest(self) -> bytes | None:
         """Returns the bytes of Orbax's manifest file, or None if the checkpoint was deleted.

@@ -1,6 +1,7 @@
 """What the runs of a study do only once, while each still equals its own call of `fit`."""
 
 import collections
+import shutil
 
 import jax
 import numpy as np
@@ -8,8 +9,9 @@ import optax
 import pytest
 
 import jaxdec
+from jaxdec.errors import CheckpointError
 from jaxdec.loop import step_loop, store
-from jaxdec.workdir import stored_arrays
+from jaxdec.workdir import stored
 from tests.support import runs
 
 pytestmark = pytest.mark.slow
@@ -55,8 +57,9 @@ def test_a_loop_gives_each_step_its_own_graph():
         dict(topology=pairs, local_steps=2),
         dict(topology=dict(name="random_matching", redraw="step")),
         dict(topology="ring", participation=0.5),
+        dict(topology=dict(name="random_matching", redraw="run")),
     ],
-    ids=["function", "redrawn", "absent"],
+    ids=["function", "redrawn", "absent", "drawn_per_seed"],
 )
 def test_seeds_and_rates_share_one_loop_if_the_graph_is_data(fields, monkeypatch):
     loops, call = set(), step_loop.StepLoop.of_runs
@@ -68,6 +71,27 @@ def test_seeds_and_rates_share_one_loop_if_the_graph_is_data(fields, monkeypatch
     np.testing.assert_allclose(found.node(1), expected.node(1), atol=1e-6)
     for name, curve in runs.untimed(expected.history).items():
         np.testing.assert_allclose([*found.history[name].values()], [*curve.values()], 1e-4, 1e-6)
+
+
+@pytest.mark.parametrize("reads_graph", [False, True])
+def test_seeds_share_a_step_unless_the_method_reads_their_graphs(reads_graph, monkeypatch):
+    def method(gossip):
+        scale = gossip.topology.matrix(0)[0] @ np.arange(8) if reads_graph else 1
+
+        def update(grads, state, w, *, phase):
+            return gossip(w, phase) - 0.1 * scale * grads, state
+
+        return optax.GradientTransformation(lambda _: (), update)
+
+    loops, call = set(), step_loop.StepLoop.of_runs
+    monkeypatch.setattr(step_loop.StepLoop, "of_runs", lambda x, *a: loops.add(x) or call(x, *a))
+    graph = dict(name="equi_static", k=2, redraw="run")
+    fields = dict(optimizer=method, topology=graph, nodes=8)
+    found = compare(seeds=2, **fields)[1]
+    assert len(loops) == 1 + reads_graph
+    expected = jaxdec.fit(START, loss, seed=1, **FIELDS | fields)
+    np.testing.assert_allclose(found.node(1), expected.node(1), atol=1e-6)
+    assert found.history["bytes_sent_per_node"] == expected.history["bytes_sent_per_node"]
 
 
 def test_a_method_is_inspected_once_for_all_seeds_of_a_model_builder(tmp_path):
@@ -98,10 +122,13 @@ def test_a_method_is_inspected_once_for_all_seeds_of_a_model_builder(tmp_path):
 
 
 def test_new_results_read_no_array_from_their_workdirs(tmp_path, monkeypatch):
-    fields = dict(optimizer=optax.sgd(0.1, 0.5), topology="ring", seeds=2, workdir=tmp_path)
+    same = dict(optimizer=optax.sgd(0.1, 0.5), topology="ring")
+    fields = same | dict(seeds=2, workdir=tmp_path / "study")
     with monkeypatch.context() as patch:
-        patch.delattr(stored_arrays.StoredArray, "_with_store")
+        patch.delattr(stored, "open_tree")
         new = compare(**fields)[1]
+        alone = jaxdec.fit(START, loss, seed=1, **FIELDS | same, workdir=tmp_path / "alone")
+        np.testing.assert_allclose(alone.node(3), new.node(3), atol=1e-6)
     saved = compare(**fields)[1]
     np.testing.assert_allclose(new.model, saved.model, atol=1e-7)
     for read in (jaxdec.Result.node, jaxdec.Result.optimizer_state):
@@ -115,3 +142,14 @@ def test_a_finished_study_reads_only_the_models_that_it_returns(tmp_path, monkey
     [saved] = compare(**fields)
     assert len(read) == 1
     np.testing.assert_array_equal(saved.node(2), new.node(2))
+
+
+def test_a_new_result_does_not_read_a_checkpoint_that_has_replaced_its_own(tmp_path):
+    def fit(rate):
+        return jaxdec.fit(START, loss, optimizer=optax.sgd(rate, 0.5), workdir=tmp_path, **FIELDS)
+
+    first = fit(0.1)
+    shutil.rmtree(tmp_path)
+    assert not np.allclose(fit(0.2).node(0), first.node(0))
+    with pytest.raises(CheckpointError, match="deleted or replaced"):
+        first.optimizer_state(0)

@@ -155,7 +155,7 @@ def _train_synchronous(
 
     seconds_at(int(context.state.step))  # A resumed run may have nothing left to record.
     context.log.amend = dated
-    measured = spmd.train(context)
+    measured = spmd.train(context).measured(0)
     return method.summary() | {
         x: measured[x] for x in ("bytes_sent_per_node_per_step", "execution")
     }

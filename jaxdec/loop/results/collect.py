@@ -83,8 +83,11 @@ def collect_result(
         if isinstance(local, StoredState):
             if gathered is None:
                 local.verify(models_only=True)
-            arrays = stored_models(folder, local, run.program.model)
-            read = functools.partial(local.node, arrays)
+                arrays = stored_models(folder, local, run.program.model)
+                read = functools.partial(local.node, arrays)
+            else:  # The checkpoint is opened only if somebody asks for more.
+                local.pin()
+                read = functools.partial(_stored_node, folder, local, run.program.model)
             states = optimizer_states.from_checkpoint(local, run.program)
         if gathered is None:
             assert saved is not None
@@ -102,6 +105,10 @@ def collect_result(
     return Result(
         pure, nodes, mean, records, summary, shards, states, tokens, run.data.labels, count, about
     )
+
+
+def _stored_node(folder: storage.Path, saved: StoredState, pure: Pure, node: int) -> Model:
+    return saved.node(stored_models(folder, saved, pure), node)
 
 
 def _on_another_disk(folder: storage.Path, is_relayed: bool, node: int) -> NoReturn:
