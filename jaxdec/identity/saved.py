@@ -24,7 +24,7 @@ from jaxdec.migration import runs as migration
 from jaxdec.models.adapters.flax_linen import LinenAdapter
 from jaxdec.run.run import Run
 from jaxdec.storage import retried
-from jaxdec.workdir import per_node, workdir
+from jaxdec.workdir import per_node, remedies, workdir
 from jaxdec.workdir.checkpoint import is_saved
 
 # It holds an `Identity`, the nodes' "labels", whether the model is a "linen" module, and the "job"
@@ -249,9 +249,10 @@ def _copy_in(folder: storage.Path) -> _WorkdirCopy:
 def refuse(folder: storage.Path, changes: Sequence[Difference]) -> None:
     """Raises a `ConfigError` if there are any changes."""
     if changes:
+        source = remedies.to_restore(folder)
         raise ConfigError(
             f"--workdir={folder} holds another experiment; changed: {listed(changes)}; use "
-            f"another --workdir, which can start from config.restore={folder}, or jaxdec.load to "
+            f"another --workdir, which can start from config.restore={source}, or jaxdec.load to "
             "read the saved run, or config.check_workdir=False to use it despite these changes"
         )
 

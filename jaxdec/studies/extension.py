@@ -1,7 +1,5 @@
 """Lets each run of a study continue from its counterpart in the study that `restore` names."""
 
-import contextlib
-import re
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
@@ -116,29 +114,6 @@ def warn_of_new(paths: Sequence[str]) -> None:
             f"{len(paths)} runs begin at step 0, because the study in restore has no counterpart "
             f"for them, or one that diverged: {first_few(paths, 3)}"
         )
-
-
-@contextlib.contextmanager
-def advising(root: storage.Path | None) -> Iterator[None]:
-    """Turns a `ConfigError`'s remedies for one run into those for the study in `root`."""
-    try:
-        yield
-    except ConfigError as error:
-        text = re.sub(r"continue it with jaxdec train .*?, or use", "undo that, or use", str(error))
-        if root is not None:  # The subject of a message is left as it is.
-            run = rf"(?<=[;,] )([^;]*restore={re.escape(str(root))})/[^\s,;]+?(/checkpoints/\w+)?"
-            text = re.sub(run + r"(?=[\s,;]|$)", r"\1\2", text)
-        text = re.sub(r"(as in config\.restore=)\S+(/checkpoints/STEP)", _of_study, text)
-        if text == str(error):
-            raise
-        raise type(error)(text.replace("for a new run", "for a new study")) from error
-
-
-def _of_study(advice: re.Match[str]) -> str:
-    """Replaces the run in the advice to restore an earlier step by its study, if it has one."""
-    run = storage.path(advice[0].removeprefix(advice[1]).removesuffix(advice[2]))
-    study = next((x for x in run.parents if (x / workdirs.INDEX).exists()), run)
-    return f"{advice[1]}{study}{advice[2]}"
 
 
 def _runs(study: storage.Path | None) -> Iterator[tuple[workdirs.Entry, Fields]]:

@@ -30,9 +30,9 @@ from jaxdec.loop.store import Store
 from jaxdec.run.memo import Memo
 from jaxdec.run.processes import JAX_PROCESSES
 from jaxdec.run.program import Program
-from jaxdec.studies import extension, rows, trials
+from jaxdec.studies import rows, trials
 from jaxdec.trainer.experiment import Experiment
-from jaxdec.workdir import lock
+from jaxdec.workdir import lock, remedies
 
 
 @dataclasses.dataclass
@@ -196,7 +196,7 @@ def _family(
     @contextlib.contextmanager
     def naming() -> Iterator[None]:
         try:
-            with extension.advising(folder):
+            with remedies.for_study():
                 yield
         except ConfigError as error:
             raise type(error)(f"runs like {first.row['overrides']}: {error}") from error

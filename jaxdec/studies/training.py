@@ -28,6 +28,7 @@ from jaxdec.studies.merging import merge_arguments
 from jaxdec.studies.outcome import RATE, SPLIT, Outcome
 from jaxdec.studies.variants import Variant, replayable
 from jaxdec.trainer import arguments
+from jaxdec.workdir import remedies
 from jaxdec.workdir.workdir import has_begun, has_ended, read_or_empty
 from jaxdec.xla.calls import meshless
 
@@ -128,7 +129,7 @@ def compare(
         for condition, base in bases.items() or [(None, shared)]:
             name = label if condition is None else f"{label}, {condition}"
             path = functools.partial(workdirs.run_path, str(label), condition=condition)
-            with _naming(name, root), silenced(not verbose or bool(families)):
+            with _naming(name), silenced(not verbose or bool(families)):
                 variant = Variant(base, own, counts_held_out=counts_held_out)
                 grid = list(itertools.product(variant.rates, seeds))
                 paths = {(rate, seed): path(seed, rate) for rate, seed in grid}
@@ -148,7 +149,7 @@ def compare(
             extension.warn_of_new([path for path, x in restores.items() if x is None])
     for name, config in configs.items():
         if not any(has_begun(trial.folder) for trial in families[name].trials):
-            with _naming(name, root):
+            with _naming(name):
                 ignored.check(config, list(configs.values()))
     is_first = script.is_first_process()
     console = screen(quiet=not (verbose and is_first))
@@ -257,7 +258,7 @@ def _family(
         members,
         example,
         variant.with_rate,
-        functools.partial(_naming, name, root),
+        functools.partial(_naming, name),
         code_may_differ=variant.builds_model,
     )
 
@@ -292,10 +293,10 @@ def _seeds(seeds: Any) -> list[int]:
 
 
 @contextlib.contextmanager
-def _naming(variant: str, root: storage.Path | None) -> Iterator[None]:
+def _naming(variant: str) -> Iterator[None]:
     """Prefixes a `ConfigError` with `variant`, the name of the compared configuration."""
     try:
-        with arguments.keyword_errors(), extension.advising(root):
+        with arguments.keyword_errors(), remedies.for_study():
             yield
     except ConfigError as error:
         raise type(error)(f"variant {variant!r}: {error}") from error

@@ -24,7 +24,7 @@ from jaxdec.migration import sweeps as migration
 from jaxdec.studies import conditions, edits, rows, schedule_changes, training_loss
 from jaxdec.studies.outcome import SPLIT, Outcome, comparable_history, restored_step
 from jaxdec.studies.sweep_workdirs import actual
-from jaxdec.workdir import workdir
+from jaxdec.workdir import remedies, workdir
 
 # {"format": 2, "runs": [entry, ...]}, with all runs of the latest `compare` or sweep. An entry has
 # "label", "seed", "settings" and "folder", or in place of that a "row" of results.jsonl. It may
@@ -32,7 +32,7 @@ from jaxdec.workdir import workdir
 # A sweep also notes its "files", and for each entry the config's "file" and a digest of the "used"
 # code, for `edits`, and the "config" that its workdir must hold, from
 # `sweep_workdirs.expected_fields`.
-INDEX = "comparison.json"
+INDEX = remedies.STUDY_INDEX
 Entry = dict[str, Any]
 _Described = tuple[dict[str, Any], dict[str, Any]]  # A run's config and fingerprint.
 

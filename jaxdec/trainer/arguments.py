@@ -49,6 +49,7 @@ type Graph = (
 # Config fields that the arguments of `fit` replace.
 REPLACED = ("label_smoothing", "model", "task")
 OF_DATA = ("partition", "alpha", "workers", "validation_split")
+_FLAG_PREFIX = re.compile(r"(?<![\w./=-])((--)?config\.(?!json|py\b)|--(?=workdir))")  # In no path.
 
 
 def parse(
@@ -122,7 +123,7 @@ def keyword_errors() -> Iterator[None]:
     try:
         yield
     except ConfigError as error:
-        raise type(error)(re.sub(r"(--)?config\.(?!json)|--(?=workdir)", "", str(error))) from error
+        raise type(error)(_FLAG_PREFIX.sub("", str(error))) from error
 
 
 def _parse_outer(outer: Any) -> tuple[dict[str, Any], Factory | None]:

@@ -4,7 +4,6 @@ import contextlib
 import json
 import os
 import platform
-import shlex
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -17,7 +16,7 @@ from jaxdec.config.factories import ALL_REDUCING, differences
 from jaxdec.config.saved_fields import by_dotted_name
 from jaxdec.errors import ConfigError, print_warning
 from jaxdec.storage import read_if_exists, retried, write_whole
-from jaxdec.workdir import per_node
+from jaxdec.workdir import per_node, remedies
 
 OUTPUTS = ("summary.json", "metrics.jsonl", "checkpoints", "plots")
 DIVERGED = "diverged.txt"  # It tells a study that the run has ended without a result.
@@ -152,11 +151,14 @@ def _check_same_run(workdir: storage.Path, config: ConfigDict, may_edit: bool) -
         theirs["task"]["source"] = ours["task"]["source"]
     ignored = _MAY_CHANGE - set(_FIXED_WHEN_FINISHED) if is_finished else _MAY_CHANGE
     if found := differences(_comparable_fields(theirs, ignored), _comparable_fields(ours, ignored)):
-        remedy = f"{_how_to_resume(workdir, theirs)}, or use another --workdir for a new run"
+        source = remedies.to_restore(workdir)
+        remedy = remedies.for_other_config(
+            workdir, is_of_fit=theirs["task"]["file"] == task.OBJECTS
+        )
         if all(each.startswith("steps: ") for each in found):
-            remedy = f"to train further, use another --workdir with config.restore={workdir}"
+            remedy = f"to train further, use another --workdir with config.restore={source}"
         elif all(each.startswith(("restore: ", "skip_batches: ")) for each in found):
-            remedy += f", which can start from config.restore={workdir}/checkpoints/STEP"
+            remedy += f", which can start from config.restore={source}/checkpoints/STEP"
         elif all(each.startswith("nodes: ") for each in found):
             remedy = "set config.elastic=True to resume it, or use another --workdir"
         raise ConfigError(
@@ -166,15 +168,8 @@ def _check_same_run(workdir: storage.Path, config: ConfigDict, may_edit: bool) -
         raise ConfigError(
             f"--workdir={workdir} holds a run that began with other input files "
             f"(config.{', config.'.join(changed)}); put those back, or use another --workdir, "
-            f"which can start from config.restore={workdir}"
+            f"which can start from config.restore={remedies.to_restore(workdir)}"
         )
-
-
-def _how_to_resume(workdir: storage.Path, saved: dict[str, Any]) -> str:
-    if saved["task"]["file"] == task.OBJECTS:
-        return "pass the values before 'vs.' to resume it"
-    path = shlex.quote(str(workdir) if "/" in str(workdir) else f"./{workdir}")  # Not a recipe.
-    return f"continue it with jaxdec train --config={path} --workdir={path}"
 
 
 def _is_resized(theirs: dict[str, Any], ours: dict[str, Any]) -> bool:

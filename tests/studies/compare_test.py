@@ -248,7 +248,7 @@ def test_the_axes_are_steps_bytes_or_predicted_seconds(study):
     np.testing.assert_allclose(slow, [216e-6, 288e-6], 1e-3)
     np.testing.assert_allclose(ends("seconds", link="1Gbit/s", compute_seconds=2), 24, 1e-3)
     assert study.plot("seconds", link="1Gbit/s").axes[0].get_xlabel().startswith("predicted")
-    for options in (dict(x="epochs"), dict(x="tokens"), dict(y="eval/los"), dict(x="seconds")):
+    for options in (dict(x="rounds"), dict(x="tokens"), dict(y="eval/los"), dict(x="seconds")):
         with pytest.raises(ConfigError, match=f"^{next(iter(options))}="):
             study.plot(**options)
 

@@ -151,6 +151,9 @@ def test_compare_tunes_anew_on_other_validation_data_and_another_reported_loss(s
 
 def test_compare_advises_and_makes_an_extension(steps):
     compare("short")
+    compare("runs/config.v2")
+    with pytest.raises(ConfigError, match=r"another workdir with restore=runs/config\.v2$"):
+        compare("runs/config.v2", steps=8)
     for fields, advice in (
         ({"steps": 8}, "use another workdir with restore=short$"),
         ({"optimizer": optax.adam}, "can start from restore=short,"),

@@ -31,7 +31,7 @@ from jaxdec.loop.run_context import RunContext
 from jaxdec.loop.store import Store
 from jaxdec.run import execution, logged_loss
 from jaxdec.run.run import Run
-from jaxdec.workdir import stored
+from jaxdec.workdir import remedies, stored
 from jaxdec.workdir.array_names import named_leaves
 from jaxdec.workdir.checkpoint import Checkpoints
 from jaxdec.workdir.state import TrainState
@@ -217,13 +217,14 @@ def _seconds_until(context: RunContext, first: int) -> float:
 
 def _check_repeated(repeated: TrainState, context: RunContext) -> None:
     """Refuses to go on unless the repeated steps have led to the checkpoint, up to rounding."""
+    assert context.folder is not None
     saved = named_leaves(context.state)
     for name, x in named_leaves(repeated).items():
         if not (is_key(x) or np.allclose(x, saved[name], 1e-4, 1e-6, equal_nan=True)):
             raise ConfigError(
                 f"repeating the simulation in {context.folder} does not give its saved {name}; use "
                 "its loss, initial weights and order of data, or continue in a new workdir with "
-                f"config.restore={context.folder}"
+                f"config.restore={remedies.to_restore(context.folder)}"
             )
 
 

@@ -16,7 +16,7 @@ from jaxdec.errors import ConfigError, warn
 from jaxdec.loop.resuming import conversion, node_labels
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
-from jaxdec.workdir import stored, workdir
+from jaxdec.workdir import remedies, stored, workdir
 from jaxdec.workdir.state import TrainState
 from jaxdec.workdir.stored import StoredState
 
@@ -71,7 +71,8 @@ def _locate(
     if (skip := min(new, default=None)) and skip[0] < saved.step:
         raise ConfigError(
             f"config.skip_batches={skip} begins before step {saved.step}, where config.restore "
-            f"starts; name an earlier checkpoint, as in config.restore={folder}/checkpoints/STEP"
+            "starts; name an earlier checkpoint, as in "
+            f"config.restore={remedies.to_restore(folder)}/checkpoints/STEP"
         )
     return saved.step, saved.nodes
 
