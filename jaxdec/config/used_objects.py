@@ -25,7 +25,7 @@ import pathlib
 import pickle
 import sys
 import types
-from collections.abc import Collection, Hashable, Iterator, Mapping
+from collections.abc import Collection, Hashable, Mapping
 from typing import Any, NamedTuple
 
 import flax.ids
@@ -212,7 +212,7 @@ def _reduced(x: Any) -> Parts:
     found = reduce(x) if reduce else x.__reduce_ex__(4)
     if isinstance(found, str):  # The name of a global.
         return found, {}
-    listed = (list(each) if isinstance(each, Iterator) else each for each in found)
+    listed = *found[:3], *(list(items or ()) for items in found[3:5])
     return "reduced", {str(i): each for i, each in enumerate(listed)}
 
 
