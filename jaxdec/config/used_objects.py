@@ -208,7 +208,7 @@ def _attributes(x: Any) -> dict[str, Any]:
 
 def _reduced(x: Any) -> Parts:
     """Takes an object apart as `pickle` does."""
-    reduce = copyreg.dispatch_table.get(type(x))  # type: ignore[attr-defined]
+    reduce = copyreg.dispatch_table.get(type(x))
     found = reduce(x) if reduce else x.__reduce_ex__(4)
     if isinstance(found, str):  # The name of a global.
         return found, {}
@@ -227,7 +227,7 @@ def _of_long(collection: Any, parts: dict[str, Any]) -> Parts:
         return 0
 
     pickler = pickle.Pickler(types.SimpleNamespace(write=hashed.update), 4)
-    pickler.persistent_id = persistent_id  # type: ignore[method-assign,assignment]
+    pickler.persistent_id = persistent_id  # type: ignore[method-assign]
     pickler.fast = True  # Otherwise it matters which equal strings are one object.
     is_set = isinstance(collection, set | frozenset)
     items = collection.items() if isinstance(collection, dict) else collection

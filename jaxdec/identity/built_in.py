@@ -89,7 +89,8 @@ def _of_first_batch(run: Run) -> Description:
     """Describes the batch of node 0, or for the user's data the positions of its examples."""
     dataset, settings = run.data.dataset, run.settings
     if type(dataset) is Dataset or settings.model_name is None:
-        examples: Any = dataset.train if settings.model_name else _Positions(len(dataset.train))
+        train: Any = dataset.train
+        examples: Any = train if settings.model_name else _Positions(len(train))
         rows = min(settings.node_batch_size, _ROWS)
         batches = NodeBatches(examples, run.data.parts, rows, settings.seed, 1, [0])
     else:
