@@ -65,7 +65,8 @@ def _draw_curve(
     steps = sorted(set(each[0]).intersection(*each))
     mean, error = mean_and_error([[curve[step] for step in steps] for curve in each])
     positions = np.mean([axis(run, steps) for run in runs] or [[]], axis=0)
-    axes.plot(positions, mean, **style | {"marker": "." * (len(steps) < 12)})
+    style = style | {"marker": "." * (len(steps) < 12)}
+    axes.plot(positions, mean, **style)
     axes.fill_between(positions, mean - error, mean + error, color=style["color"], alpha=0.2, lw=0)
 
 
@@ -75,7 +76,8 @@ def _draw_point(
     """Draws the mean final value, at the mean of the positions at which the runs got theirs."""
     mean, error = mean_and_error([run.final(y) for run in runs])
     position = np.mean([axis(run, [run.final_step(y)]) for run in runs])
-    axes.plot([position], [mean], **style | {"linestyle": "none", "markersize": 5})
+    style = style | {"linestyle": "none", "markersize": 5}
+    axes.plot([position], [mean], **style)
     axes.vlines(position, mean - error, mean + error, color=style["color"], lw=1)
 
 
@@ -130,7 +132,7 @@ def _leave_out_blown_up(shared: Sequence[Axes]) -> None:
         for line in axes.lines:
             xs, ys = np.transpose(line.get_xydata())
             line.set_ydata(np.where(ys > high, np.nan, ys))
-            top = {"transform": axes.get_xaxis_transform(), "clip_on": False}
+            top: dict[str, Any] = {"transform": axes.get_xaxis_transform(), "clip_on": False}
             for x in xs[ys > high]:
                 axes.scatter(x, 1, marker="^", color=line.get_color(), **top)
 
@@ -245,7 +247,7 @@ def _labelled(figure: Figure, panels: Sequence[_Panel], titles: Titles, xlabel: 
 
     has_one_kind = len(panels[0].metrics) == len(titles)
     for axes, metrics, *_ in panels:
-        is_first = axes.get_subplotspec().is_first_col()
+        is_first = (place := axes.get_subplotspec()) is not None and place.is_first_col()
         own = ylabel(metrics) if len(panels) == 1 or (is_first and not has_one_kind) else ""
         is_log = _kind(metrics[0]).endswith(("loss", "consensus_distance"))
         plots.label_axes(axes, xlabel * (len(panels) == 1), own, log=is_log)

@@ -46,8 +46,9 @@ def find(
         what, differs = _RATE, not np.allclose(_rates(before, step), _rates(config, step), atol=0)
     else:  # An optax transform holds its schedule, which its description includes.
         old, new = _optimizers(source), own_optimizers() if own_optimizers else _optimizers(folder)
-        pair = old.get("optimizer"), new.get("optimizer")
-        what, differs = _OWN, None in pair or bool(descriptions.change(*pair))
+        have_one = "optimizer" in old and "optimizer" in new
+        is_same = have_one and not descriptions.change(old["optimizer"], new["optimizer"])
+        what, differs = _OWN, not is_same
     return [*changes, {"step": step, "what": what}] if differs else changes
 
 

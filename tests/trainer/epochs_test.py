@@ -8,6 +8,7 @@ import pytest
 
 import jaxdec
 from jaxdec.run.processes import JAX_PROCESSES
+from jaxdec.tools import sweep
 from jaxdec.trainer import epochs
 
 X = np.arange(100, dtype=np.float32)
@@ -49,3 +50,15 @@ def test_a_stored_run_and_its_study_keep_the_steps_of_all_rows(tmp_path):
     given = dict(train=X, optimizer=optax.sgd(0.1), epochs=2, workdir=tmp_path / "old/a/seed_0")
     with pytest.warns(UserWarning, match="a new workdir gets 16 steps"):
         assert jaxdec.fit(np.float32(0), loss, **given, **GIVEN).summary["steps"] == 20
+
+
+def test_the_steps_of_a_sweeps_epochs_are_no_setting(tmp_path):
+    (path := tmp_path / "study.py").write_text(
+        "from jaxdec import default_config as get_config\n"
+        "def sweep(add):\n"
+        "    add(batch_size=64, steps=5)\n"
+        "    add(batch_size=64, **{'data.validation_split': 0.2})\n"
+    )
+    listed = sweep.read(str(path), {"epochs": "2"})
+    assert [config.steps for _, config in listed] == [45, 36]  # Of 1,437 and 1,150 rows.
+    assert not any("steps" in overrides for overrides, _ in listed)

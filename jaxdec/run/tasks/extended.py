@@ -28,7 +28,7 @@ def extend_task(
     scores: Scores | None = None,
     callbacks: Iterable[Callable[..., object]] | Callable[..., object] = (),
 ) -> Task:
-    """Returns a task with further metrics, scores and callbacks, for a file's `task(config)`.
+    """Adds metrics, scores and callbacks to a task, for a file's `task(config)`.
 
     Args:
       base: The config, for its built-in model, loss and dataset, or the `Task` of another file.
@@ -37,6 +37,9 @@ def extend_task(
         "inputs" as the model takes them, and "labels".
       scores: A function of the final mean model, as for `Task`. The task's own scores stay.
       callbacks: Functions that receive a `Progress` after each evaluation, after the task's own.
+
+    Returns:
+      The task.
 
     Examples:
       >>> import jaxdec
@@ -73,10 +76,11 @@ def _with_metrics(loss: Loss, metrics: Metrics) -> Loss:
     takes_train = "train" in signature.parameters
 
     def extended(model: Any, batch: Any, *, train: bool, **others: Any) -> Any:
-        found = loss(model, batch, **others, **({"train": train} if takes_train else {}))
+        found: Any = loss(model, batch, **others, **({"train": train} if takes_train else {}))
         if train:
             return found
-        value, own, *state = found if isinstance(found, tuple) else (found, {})
+        parts: tuple[Any, ...] = found if isinstance(found, tuple) else (found, {})
+        value, own, *state = parts
         if is_built_in(loss) and type(model) in (Gpt, Transformer):  # As the recipe reports it.
             own = {**own, "perplexity": jnp.exp(own.get(REPORTED, value))}
         return value, _joined(own, metrics(model, batch), "metrics", (REPORTED, WEIGHT)), *state
