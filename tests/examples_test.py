@@ -86,7 +86,8 @@ def run(words, folder, code=0):
 @pytest.mark.parametrize(
     ("words", "last"), list(zip(COMMANDS, LAST_LINES.values(), strict=True)), ids=list(LAST_LINES)
 )
-def test_the_commands_of_the_readme_train(words, last, tmp_path):
+def test_the_commands_of_the_readme_train(words, last, tmp_path, monkeypatch):
+    monkeypatch.setenv("TEST_DRAWS_PLOTS", "1")
     output, _ = run(words, tmp_path)
     assert re.search(last, output.splitlines()[-1]), output
 
