@@ -4,21 +4,24 @@ import copy
 import dataclasses
 import functools
 import hashlib
+import weakref
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 
 from jaxdec import data
 from jaxdec._typing import PyTree
 from jaxdec.config import random_graphs
 from jaxdec.config.settings import Settings
+from jaxdec.gossip import Gossip
 from jaxdec.loop import step_loop
 from jaxdec.run import execution
 from jaxdec.run.evaluation.evaluate import Evaluation
-from jaxdec.run.optimizer.algorithm import Algorithm
+from jaxdec.run.optimizer.algorithm import Algorithm, Factory
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
 from jaxdec.run.run_data import RunData
@@ -28,6 +31,7 @@ from jaxdec.xla import internals
 from jaxdec.xla.calls import determinism, donation
 from jaxdec.xla.simulation.per_node import SimulatedFunction
 from jaxdec.xla.simulation.shared_rounds import SharedRounds
+from jaxdec.xla.tracing.constants import Constants
 
 # Returns a program's algorithm with another learning rate, which may be traced.
 WithRate = Callable[[Program, Any], Algorithm]
@@ -153,18 +157,14 @@ def can_stack(runs: Sequence[Run], chosen: execution.Execution) -> bool:
     )
 
 
-def rate_and_seed(settings: Settings, rate: float) -> tuple[float, np.uint32]:
-    """Returns the last argument of the shared step."""
-    return float(rate), np.uint32(settings.seed)
-
-
 class SharedPrograms:
     """The jitted step and evaluation that runs with the same code share on one device.
 
-    The step takes the seed, the learning rate and any `Program.round_arguments` as arguments.
+    The step takes the result of `own_argument` and any `Program.round_arguments` as arguments.
 
     Args:
       run: One of the runs.
+      state: Its state.
       with_rate: Changes the learning rate, or is None if all runs have that of `run`.
 
     Attributes:
@@ -173,15 +173,24 @@ class SharedPrograms:
       width: The most runs that have been stacked. Fewer are padded to this number.
     """
 
-    def __init__(self, run: Run, with_rate: WithRate | None):
-        program = run.program
+    def __init__(self, run: Run, state: TrainState, with_rate: WithRate | None):
+        program, settings = run.program, run.settings
+        shares = "shared_executables" not in settings.disable_passes
+        # Variants that differ in a number of their optimizer then compile the same program.
+        has_numbers = shares and program.is_small and can_share_step(program)
+        constants = Constants() if has_numbers and not settings.deterministic else None
+        self._constants = constants
 
         def node_step(
             state: TrainState, batch: data.Batch, frozen: PyTree, own: Any, *given: Any, phase: int
         ) -> Any:
-            rate, seed = own
-            step = program.node_step(seed, with_rate(program, rate) if with_rate else None)
-            return step(state, batch, frozen, *given, phase=phase)
+            rate, seed, numbers = own
+            algorithm: Factory | None = with_rate(program, rate) if with_rate else None
+            if constants is not None:
+                algorithm = functools.partial(
+                    _with_numbers, algorithm or program.algorithm, constants, numbers
+                )
+            return program.node_step(seed, algorithm)(state, batch, frozen, *given, phase=phase)
 
         in_axes = AXES, 0, None, None, *[None for _ in program.round_arguments(0)]
         one = program.placement.lift(node_step, in_axes=in_axes, out_axes=(AXES, 0))
@@ -193,11 +202,20 @@ class SharedPrograms:
         self.step_one = one
         options = program.placement.compiler_options
         jitted = donation.CheckedJit(step_all, 0, ["phase"], compiler_options=options)
-        shares = "shared_executables" not in run.settings.disable_passes
-        self.step_all = SharedRounds(jitted, lambda _: run.settings.nodes, options, shares)
+        self.step_all = SharedRounds(jitted, lambda _: settings.nodes, options, shares)
         self.width = 1
         self._run = run
         self._loops: dict[bool, step_loop.StepLoop] = {}
+        if constants is not None:
+            others = self._others(0.0)
+            if execution.choose(program, run.data, one, state, *others).nodes == "vmap":
+                one.trace(state, program.step_batch(), *others, phase=program.phases[0])
+            constants.close()
+
+    def own_argument(self, settings: Settings, rate: float) -> tuple[Any, ...]:
+        """Returns a run's learning rate, its seed, and the other numbers of the optimizer."""
+        numbers = None if self._constants is None else self._constants.values
+        return float(rate), np.uint32(settings.seed), numbers
 
     def prepare(self, state: TrainState, rate: float) -> None:
         """Starts to compile for its own run, so that further runs can be built meanwhile."""
@@ -217,12 +235,13 @@ class SharedPrograms:
         program = self._run.program
         arguments = state, program.step_batch(), *self._others(rate)
         lowered = (self.step_one.lower(*arguments, phase=x) for x in sorted(set(program.phases)))
-        return program.phases, tuple(map(internals.program_key, lowered))
+        numbers = self._constants and self._constants.values.tobytes()
+        return program.phases, numbers, tuple(map(internals.program_key, lowered))
 
     def _others(self, rate: float) -> tuple[PyTree, ...]:
         """Returns the arguments of its own run's first step that follow the batch."""
         program = self._run.program
-        others = jax.device_put((program.model.frozen, rate_and_seed(program.settings, rate)))
+        others = jax.device_put((program.model.frozen, self.own_argument(program.settings, rate)))
         return *others, *program.round_arguments(0)
 
     def evaluation(self, run: Run) -> Evaluation:
@@ -244,7 +263,10 @@ class SharedPrograms:
         """Returns the loop over several steps of one run, or of a stack of runs."""
         if is_stacked not in self._loops:
             program, axes = self._run.program, (None, 0) if is_stacked else ()
-            self._loops[is_stacked] = step_loop.StepLoop(self.step_one, program, rounds, axes)
+            known = self._run.shared.setdefault("loops", weakref.WeakValueDictionary())
+            self._loops[is_stacked] = step_loop.StepLoop(
+                self.step_one, program, rounds, axes, known
+            )
         return self._loops[is_stacked]
 
     def traffic(self, run: Run) -> Traffic:
@@ -256,6 +278,18 @@ class SharedPrograms:
     @functools.cached_property
     def _evaluation(self) -> Evaluation:
         return self._run.evaluator.create()
+
+
+def _with_numbers(
+    algorithm: Factory, constants: Constants, numbers: jax.Array, gossip: Gossip
+) -> optax.GradientTransformationExtraArgs:
+    """Returns the transform of `algorithm`, whose update reads its constants from `numbers`."""
+    tx = algorithm(gossip)
+
+    def update(*args: Any, **extra: Any) -> Any:
+        return constants.replacing(lambda: tx.update(*args, **extra), numbers)
+
+    return tx._replace(update=update)
 
 
 @determinism.jit

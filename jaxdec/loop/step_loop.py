@@ -25,7 +25,7 @@ from jaxdec.workdir.state import AXES, TrainState
 from jaxdec.xla.calls.dispatch import PhasedJit
 from jaxdec.xla.compiled import footprint
 from jaxdec.xla.simulation.per_node import SimulatedFunction
-from jaxdec.xla.simulation.small_programs import SmallProgram
+from jaxdec.xla.simulation.small_programs import Executables, SmallProgram
 
 CALL_SECONDS = 0.25  # The time that a call should take at most.
 LOGS_PER_CALL = 5  # The most logging intervals in a call, whose batches are in memory together.
@@ -83,6 +83,7 @@ class StepLoop:
       rounds: See `Execution`. With "data", the last of `others` differs from step to step.
       stacked_axes: If the states and batches of several runs are stacked, the axis of the runs in
         each of `others`.
+      known: See `SmallProgram`.
 
     Attributes:
       capacity: The most steps in one call.
@@ -94,6 +95,7 @@ class StepLoop:
         program: Program,
         rounds: str,
         stacked_axes: Sequence[int | None] = (),
+        known: Executables | None = None,
     ):
         assert isinstance(step, SimulatedFunction)
         settings = program.settings
@@ -145,7 +147,7 @@ class StepLoop:
             return dataclasses.replace(new, step=jnp.full_like(states.step, new.step)), metrics
 
         placement, f = program.placement, train_runs if stacked_axes else train_steps
-        self._program = SmallProgram(f, placement.platform, placement.compiler_options)
+        self._program = SmallProgram(f, placement.platform, placement.compiler_options, known)
 
     def padded(self, x: Any) -> Any:
         """Fills up an array of the batches [steps × nodes, ...] to the `capacity`."""

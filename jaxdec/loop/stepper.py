@@ -77,7 +77,7 @@ class Stepper:
     def _shared_calls(self, shared: batched.SharedPrograms, rates: Sequence[float]) -> calls.Calls:
         runs, is_shared = self._runs, batched.have_same_frozen(self._runs)
         frozen = [jax.device_put(x.program.model.frozen) for x in (runs[:1] if is_shared else runs)]
-        own = [batched.rate_and_seed(x.settings, rate) for x, rate in zip(runs, rates, strict=True)]
+        own = [shared.own_argument(x.settings, rate) for x, rate in zip(runs, rates, strict=True)]
         self._others = [(frozen[i % len(frozen)], x) for i, x in enumerate(jax.device_put(own))]
         kinds = {"table" if x.data.reads_table else x.data.resident is None for x in runs}
         may_loop = len(kinds) == 1  # The first run decides for all.

@@ -25,7 +25,7 @@ from jaxdec.run.compiled_step import TrainStep
 from jaxdec.run.initialization import frozen_initializer, params_initializer, params_on_host
 from jaxdec.run.node_step import NodeStep, OverlappedGossip, make_node_step
 from jaxdec.run.optimizer import clocks
-from jaxdec.run.optimizer.algorithm import Algorithm, averages_gradients
+from jaxdec.run.optimizer.algorithm import Algorithm, Factory, averages_gradients
 from jaxdec.run.optimizer.dynamic_rounds import DynamicRounds, RoundArgument
 from jaxdec.run.packed_state import Packing
 from jaxdec.run.processes import Processes
@@ -247,7 +247,7 @@ class Program:
         sends_first = algorithm.gossips and not (algorithm.waits_for_gradient or self.settings.sync)
         return lifted, Packing(step, others, placement, self.state_specs, like, sends_first)
 
-    def node_step(self, seed: Any, algorithm: Algorithm | None = None) -> NodeStep:
+    def node_step(self, seed: Any, algorithm: Factory | None = None) -> NodeStep:
         """Returns one node's step, arranged for its devices.
 
         For simulated nodes, `algorithm` may replace the run's by one with another learning rate.

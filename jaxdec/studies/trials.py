@@ -36,6 +36,7 @@ from jaxdec.studies.outcome import EPOCH, Outcome, comparable_history, restored_
 from jaxdec.trainer import trainer
 from jaxdec.trainer.experiment import Experiment
 from jaxdec.workdir import lock, workdir
+from jaxdec.workdir.state import TrainState
 
 MAX_RUNS = 32  # On one device at a time. Each has open files and threads.
 
@@ -229,9 +230,9 @@ class TrialFamily:
             return dataclasses.replace(context, run=with_graph_passed(run))
         return context
 
-    def programs(self, run: Run) -> batched.SharedPrograms | None:
+    def programs(self, run: Run, state: TrainState) -> batched.SharedPrograms | None:
         """Returns jitted functions for the runs with the code of `run`, if they can share any."""
-        return batched.SharedPrograms(run, self._with_rate) if self._shares else None
+        return batched.SharedPrograms(run, state, self._with_rate) if self._shares else None
 
 
 def capacity(program: Program) -> int:
@@ -428,7 +429,7 @@ class _Device:
         """Returns a run's programs. They are new unless an earlier run has the same code."""
         key = batch.family, batch.rate, (code, batched.rounds_of(context.run.program))
         if key not in self._programs:
-            programs = new = batch.family.programs(context.run)
+            programs = new = batch.family.programs(context.run, context.state)
             if new is not None and context.run.settings.is_graph_passed:
                 same_step = batch.family, batch.rate, (code, new.digest(context.state, rate))
                 programs = self._programs.setdefault(same_step, new)

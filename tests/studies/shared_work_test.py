@@ -1,6 +1,7 @@
 """What the runs of a study do only once, while each still equals its own call of `fit`."""
 
 import collections
+import functools
 import shutil
 
 import jax
@@ -92,6 +93,36 @@ def test_seeds_share_a_step_unless_the_method_reads_their_graphs(reads_graph, mo
     expected = jaxdec.fit(START, loss, seed=1, **FIELDS | fields)
     np.testing.assert_allclose(found.node(1), expected.node(1), atol=1e-6)
     assert found.history["bytes_sent_per_node"] == expected.history["bytes_sent_per_node"]
+
+
+def test_variants_that_differ_in_a_number_share_one_executable(monkeypatch):
+    def method(gossip, beta):
+        def update(grads, state, w, *, phase):
+            # In float32, 1 − beta would be 0.
+            return gossip(w, phase) - 1e8 * (1 - beta) * grads * 0.25, state
+
+        return optax.GradientTransformation(lambda _: (), update)
+
+    programs, find = set(), step_loop.SmallProgram._start_compiling
+
+    def noted(program, traced, arguments):
+        found = find(program, traced, arguments)
+        programs.update([found] * (traced.fun_name == "train_steps"))
+        return found
+
+    monkeypatch.setattr(step_loop.SmallProgram, "_start_compiling", noted)
+    variants = {
+        str(k): dict(optimizer=functools.partial(method, beta=1 - k * 1e-9)) for k in (1, 2, 3)
+    }
+    fields = FIELDS | dict(train=jaxdec.each_node(lambda i: X[2 * i : 2 * i + 2]), topology="ring")
+    found = jaxdec.compare(START, loss, variants=variants, seeds=2, **fields).results
+    assert len(programs) == 1
+    means, mixing = X[:8].reshape(4, 2, 3).mean(1), jaxdec.topology.ring(4).matrix(0)
+    for k in (1, 2, 3):
+        models = np.ones((4, 3))
+        for _ in range(7):
+            models = mixing @ models - k / 40 * 2 / 3 * (models - means)
+        np.testing.assert_allclose([found[str(k)][1].node(i) for i in range(4)], models, atol=1e-6)
 
 
 def test_a_method_is_inspected_once_for_all_seeds_of_a_model_builder(tmp_path):

@@ -257,7 +257,7 @@ class _Watched(dict[str, Any]):
         return children[0]
 
     def get(self, name: str, default: Any = None) -> Any:
-        return self[name] if name in self else default  # noqa: SIM401
+        return self[name] if name in self else default
 
     def items(self) -> Any:
         self._reads.add(EVERY)

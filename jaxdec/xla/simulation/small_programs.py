@@ -2,20 +2,23 @@
 
 import functools
 import itertools
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, MutableMapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import jax
 
+from jaxdec.xla import internals
 from jaxdec.xla.calls import determinism
 from jaxdec.xla.calls.background import BackgroundCompiler
 from jaxdec.xla.compiler import IF_TINY, Options
 from jaxdec.xla.simulation.per_node import cores
-from jaxdec.xla.tracing.jaxprs import bytes_written, has_convolution
+from jaxdec.xla.tracing.jaxprs import bytes_written, calls_python, has_convolution
 
 # A program whose operations write fewer bytes, with each loop counted once, is faster on one core.
 TINY_BYTES = 7e6
+
+Executables = MutableMapping[Hashable, Future[jax.stages.Compiled]]
 
 
 class SmallProgram:
@@ -25,11 +28,18 @@ class SmallProgram:
       f: The function.
       platform: The platform of the device. On any but "cpu", calls do not run side by side.
       options: XLA options.
+      known: Where functions with equal code on one CPU find each other's executables.
     """
 
-    def __init__(self, f: Callable[..., Any], platform: str, options: Options | None):
-        self._jitted = determinism.jit(f, options)
-        self._options = options
+    def __init__(
+        self,
+        f: Callable[..., Any],
+        platform: str,
+        options: Options | None,
+        known: Executables | None = None,
+    ):
+        self._jitted = determinism.jit(f, options, keep_unused=known is not None)
+        self._options, self._known = options, known
         self._is_cpu = platform == "cpu"
         self._compiled: dict[Hashable, Future[jax.stages.Compiled]] = {}
         self._background = BackgroundCompiler()
@@ -79,9 +89,19 @@ class SmallProgram:
         key = structure, tuple(map(jax.typeof, leaves)), placed
         if key not in self._compiled:
             traced = self._jitted.trace(*arguments)
-            options = options_for(traced, "cpu", self._options)
-            self._compiled[key] = next(_threads()).submit(traced.lower().compile, options)
+            self._compiled[key] = self._start_compiling(traced, key)
         return self._compiled[key]
+
+    def _start_compiling(
+        self, traced: jax.stages.Traced, arguments: Hashable
+    ) -> Future[jax.stages.Compiled]:
+        lowered, options = traced.lower(), options_for(traced, "cpu", self._options)
+        if self._known is None or calls_python(traced.jaxpr.eqns):
+            return next(_threads()).submit(lowered.compile, options)
+        key = arguments, lowered.out_tree, internals.program_key(lowered), repr(options)
+        if (found := self._known.get(key)) is None:
+            self._known[key] = found = next(_threads()).submit(lowered.compile, options)
+        return found
 
 
 def options_for(traced: jax.stages.Traced, platform: str, options: Options | None) -> Options:
