@@ -29,9 +29,15 @@ COMMANDS = {
     "launch": Command(
         "jaxdec.tools.launch.command", "main", "start several processes, or print a job file"
     ),
-    "hub": Command("jaxdec.tools.hub", "main", "run the hub of peers that join and leave"),
-    "status": Command("jaxdec.tools.status", "main", "show the runs and peers on a hub"),
-    "runs": Command("jaxdec.tools.runs", "main", "list the runs on a hub, or delete one"),
+    "hub": Command(
+        "jaxdec.contrib.peers.commands.hub", "main", "run the hub of peers that join and leave"
+    ),
+    "status": Command(
+        "jaxdec.contrib.peers.commands.status", "main", "show the runs and peers on a hub"
+    ),
+    "runs": Command(
+        "jaxdec.contrib.peers.commands.runs", "main", "list the runs on a hub, or delete one"
+    ),
     "check": Command("jaxdec.tools.check", "start", "test a config on this machine or cluster"),
     "sweep": Command("jaxdec.tools.sweep", "main", "train a config's sweep, and tune each method"),
     "compare": Command(

@@ -20,8 +20,8 @@ from experiments.peers import trial
 from experiments.slow_links.setting import PAYLOAD, STEPS, message_bytes
 from experiments.study import markdown, read_lines
 from experiments.worth.run import single_time
+from jaxdec.contrib.peers.engine.replica import BaseLearner
 from jaxdec.data import prepared
-from jaxdec.engines.peers.replica import BaseLearner
 from jaxdec.trainer.trainer import train_and_evaluate
 from tests.support.cluster import HOME
 from tests.support.internet import Internet

@@ -6,10 +6,10 @@ import tempfile
 
 import numpy as np
 
-from jaxdec.peers import hub, messages, server
-from jaxdec.peers.member import GenerationStart, Member
-from jaxdec.peers.options import Options
-from jaxdec.peers.peer import Peer
+from jaxdec.contrib.peers.protocol import hub, messages, server
+from jaxdec.contrib.peers.protocol.member import GenerationStart, Member
+from jaxdec.contrib.peers.protocol.options import Options
+from jaxdec.contrib.peers.protocol.peer import Peer
 
 MEGABYTES = 10, 100, 1000
 

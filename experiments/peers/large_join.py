@@ -11,12 +11,12 @@ from typing import Any
 
 from configs import pretrain
 from experiments.study import write_lines
-from jaxdec.peers import dense, pacing
-from jaxdec.peers.plan import Plan
-from jaxdec.peers.records import Speed, Timing
-from jaxdec.peers.tasks import now
-from tests.peers.simulation import clock
-from tests.peers.simulation.world import World
+from jaxdec.contrib.peers.protocol import dense, pacing
+from jaxdec.contrib.peers.protocol.plan import Plan
+from jaxdec.contrib.peers.protocol.records import Speed, Timing
+from jaxdec.contrib.peers.protocol.tasks import now
+from tests.contrib.peers.simulation import clock
+from tests.contrib.peers.simulation.world import World
 
 HERE = pathlib.Path(__file__).parent
 PARAMETERS = 1_100_000_000

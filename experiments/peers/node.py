@@ -22,8 +22,8 @@ import numpy as np
 import optax
 
 import jaxdec
-from jaxdec.engines.peers.outputs import Outputs
-from jaxdec.engines.peers.replica import BaseLearner
+from jaxdec.contrib.peers.engine.outputs import Outputs
+from jaxdec.contrib.peers.engine.replica import BaseLearner
 
 CONTEXT, EMBEDDING, HIDDEN, ROWS, TESTED = 8, 16, 316, 32, 20_000
 STARTING = 15  # The added niceness of a peer that does not train, since all hosts share the cores.

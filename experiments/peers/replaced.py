@@ -18,12 +18,12 @@ import numpy as np
 
 from configs import pretrain
 from experiments.study import markdown, mean_and_error, read_lines, write_lines
-from jaxdec.engines.peers import kinds, states
-from jaxdec.engines.peers.batches import batches_of
+from jaxdec.contrib.peers.engine import kinds, states
+from jaxdec.contrib.peers.engine.batches import batches_of
+from jaxdec.contrib.peers.protocol import dense
+from jaxdec.contrib.peers.protocol.donating import StateMessageLayout
+from jaxdec.contrib.peers.protocol.learner import OuterStep
 from jaxdec.loop.run_context import keep_compiled
-from jaxdec.peers import dense
-from jaxdec.peers.donating import StateMessageLayout
-from jaxdec.peers.learner import OuterStep
 from jaxdec.run.build import build
 
 HERE = pathlib.Path(__file__).parent

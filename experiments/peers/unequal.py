@@ -14,11 +14,11 @@ from typing import Any
 
 from experiments.study import write_lines
 from jaxdec.algorithms import outer_rates
-from jaxdec.peers import pacing
-from jaxdec.peers.records import Speed
-from jaxdec.peers.tasks import now
-from tests.peers.simulation import clock
-from tests.peers.simulation.world import World
+from jaxdec.contrib.peers.protocol import pacing
+from jaxdec.contrib.peers.protocol.records import Speed
+from jaxdec.contrib.peers.protocol.tasks import now
+from tests.contrib.peers.simulation import clock
+from tests.contrib.peers.simulation.world import World
 
 HERE = pathlib.Path(__file__).parent
 UPLINKS = 5, 5, 10, 10, 20, 20, 20, 20, 20, 50, 50, 100, 100, 200, 500  # Mbit/s.

@@ -23,8 +23,8 @@ import numpy as np
 
 import jaxdec
 from experiments import study
+from jaxdec.contrib.peers.protocol.hub import Addresses, Hub
 from jaxdec.loop.reporting.metrics import history_of, read_records
-from jaxdec.peers.hub import Addresses, Hub
 
 FOLDER = pathlib.Path(__file__).parent
 TOKENIZER = "openai-community/gpt2"

@@ -25,9 +25,9 @@ def main(record: str, step_seconds: float, flags: list[str]) -> None:
     import numpy as np
 
     from jaxdec import cli
-    from jaxdec.engines.peers.outputs import Outputs
-    from jaxdec.engines.peers.replica import BaseLearner
-    from jaxdec.peers.peer import Peer
+    from jaxdec.contrib.peers.engine.outputs import Outputs
+    from jaxdec.contrib.peers.engine.replica import BaseLearner
+    from jaxdec.contrib.peers.protocol.peer import Peer
 
     spent = collections.defaultdict[str, float](float)
     found: dict[str, Any] = {"rounds": [], "live_bytes": 0}
@@ -102,7 +102,7 @@ def main(record: str, step_seconds: float, flags: list[str]) -> None:
     ]:
         setattr(owner, name, replacement)
     if "WHOLE_LIFE" in os.environ:
-        from jaxdec.peers.joining import Joiner
+        from jaxdec.contrib.peers.protocol.joining import Joiner
 
         # The run is so young that a joiner would apply its rounds instead of copying the state.
         setattr(Joiner, "_has_first_state", lambda *_: False)  # noqa: B010

@@ -15,9 +15,9 @@ from ml_collections import ConfigDict
 from configs import pretrain
 from experiments import study
 from experiments.real_size import group
-from jaxdec.engines.peers import fragments
-from jaxdec.peers import dense, pacing
-from jaxdec.peers.records import Speed
+from jaxdec.contrib.peers.engine import fragments
+from jaxdec.contrib.peers.protocol import dense, pacing
+from jaxdec.contrib.peers.protocol.records import Speed
 from jaxdec.planning.audit import audit, targets
 from jaxdec.run.build import model_of
 

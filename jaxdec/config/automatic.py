@@ -13,7 +13,7 @@ from jaxdec.config.defaults import AUTO, Automatic
 from jaxdec.errors import ConfigError
 
 with epy.lazy_imports():
-    from jaxdec.peers import plan
+    from jaxdec.contrib.peers.protocol import plan
 
 # The fields of `config.outer` that are chosen if they have these values.
 OPEN = {"delay": 0, "fragments": 1, "learning_rate": None, "momentum": None}

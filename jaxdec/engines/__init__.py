@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterator
 
 from ml_collections import ConfigDict
 
-from jaxdec import peers as protocol
 from jaxdec import storage
+from jaxdec.contrib.peers import protocol
 from jaxdec.distributed import engine_table, script
 from jaxdec.distributed.world import World
 from jaxdec.loop.store import Store
@@ -34,7 +34,7 @@ def connected(
     """Yields the processes that train the run of `config`. A peer belongs to no job."""
     if engine_table.row(config.engine).uses_hub:
         protocol.check_installed()
-        from jaxdec.engines.peers import trainer
+        from jaxdec.contrib.peers.engine import trainer
 
         with trainer.connected(config, folder) as processes:
             yield processes
@@ -56,7 +56,7 @@ def train(run: Run, folder: storage.Path | None) -> Store:
     elif run.settings.traits.has_workers:
         from jaxdec.engines.asynchronous.trainer import train_run
     else:
-        from jaxdec.engines.peers.trainer import train_run
+        from jaxdec.contrib.peers.engine.trainer import train_run
     with device_memory.explaining_step(run.program):
         run = balance.with_measured_shares(run)
     return train_run(run, folder)

@@ -10,7 +10,7 @@ import pytest
 
 import jaxdec
 from jaxdec.algorithms import outer_rates
-from jaxdec.peers import tallies
+from jaxdec.contrib.peers.protocol import tallies
 from tests.references import local_steps as local_steps_reference
 
 EVERY, ROUNDS = 6, 150

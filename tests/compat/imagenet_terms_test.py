@@ -6,7 +6,7 @@ import pathlib
 import pytest
 
 import jaxdec
-from jaxdec.engines.peers import compatibility
+from jaxdec.contrib.peers.engine import compatibility
 from jaxdec.identity.record import Identity
 from jaxdec.run.build import build
 

@@ -36,7 +36,7 @@ def _contents(folder):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RECORDED)
 def test_a_sample_loads_reports_and_exports(name, tmp_path, monkeypatch, request):
-    sample = pathlib.Path(*pathlib.Path(name).parts[:2])
+    sample = pathlib.Path(*pathlib.Path(name).parts[: 3 if name.startswith("contrib/") else 2])
     shutil.copytree(TESTS / sample, tmp_path / sample)
     runs.point_at_pretrained(folder := tmp_path / name)
     monkeypatch.chdir(tmp_path / sample)

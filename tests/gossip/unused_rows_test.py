@@ -6,7 +6,7 @@ import pytest
 
 import jaxdec
 from configs import pretrain
-from tests.peers.conftest import hub  # noqa: F401
+from tests.contrib.peers.conftest import hub  # noqa: F401
 
 pytestmark = pytest.mark.slow
 

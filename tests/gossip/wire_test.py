@@ -10,8 +10,8 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 import jaxdec
+from jaxdec.contrib.peers.protocol import dense
 from jaxdec.gossip import wire
-from jaxdec.peers import dense
 from tests.references import algorithms as reference
 from tests.support import execution_modes, hlo
 

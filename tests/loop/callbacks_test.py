@@ -10,7 +10,7 @@ from flax import nnx
 
 import jaxdec
 from jaxdec.errors import ConfigError
-from tests.peers.conftest import hub  # noqa: F401
+from tests.contrib.peers.conftest import hub  # noqa: F401
 from tests.support import runs
 from tests.support.cluster import Cluster
 from tests.support.host_jobs import start  # noqa: F401

@@ -5,7 +5,7 @@ import optax
 import pytest
 
 import jaxdec
-from tests.peers.conftest import hub  # noqa: F401
+from tests.contrib.peers.conftest import hub  # noqa: F401
 
 X = np.ones(64, "f")
 

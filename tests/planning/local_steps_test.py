@@ -9,8 +9,8 @@ import pytest
 from configs import quickstart
 from jaxdec import topology
 from jaxdec.algorithms.local_updates import SyncSchedule
-from jaxdec.peers import pacing
-from jaxdec.peers.records import Speed
+from jaxdec.contrib.peers.protocol import pacing
+from jaxdec.contrib.peers.protocol.records import Speed
 from jaxdec.planning.audit import audit, targets
 from jaxdec.planning.audit.report import tables
 from jaxdec.planning.runtime import advice, local_steps, options, peers, report

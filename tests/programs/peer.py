@@ -14,8 +14,8 @@ import numpy as np
 import optax
 
 import jaxdec
-from jaxdec.engines.peers.sparse_replica import SparseReplica
-from jaxdec.peers import donating
+from jaxdec.contrib.peers.engine.sparse_replica import SparseReplica
+from jaxdec.contrib.peers.protocol import donating
 
 ROWS, NODES = 4, 2
 B1, B2 = 7 / 8, 31 / 32  # Exact in float32, where 1 − 0.999 is off by 1e-5.

@@ -8,7 +8,7 @@ from flax import nnx
 import jaxdec
 from jaxdec.engines.asynchronous import trace
 from jaxdec.trainer import arguments
-from tests.peers.conftest import hub  # noqa: F401
+from tests.contrib.peers.conftest import hub  # noqa: F401
 from tests.support import replays, runs
 from tests.support.host_jobs import start  # noqa: F401
 

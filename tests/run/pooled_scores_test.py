@@ -14,7 +14,7 @@ from jaxdec.run.evaluation import plans
 from jaxdec.run.tasks import pooled_metrics
 from jaxdec.run.tasks.tracing import make_objective
 from jaxdec.trainer import arguments
-from tests.peers.conftest import hub  # noqa: F401
+from tests.contrib.peers.conftest import hub  # noqa: F401
 from tests.support.seeds import first_seed
 
 RNG = np.random.default_rng(0)

@@ -23,18 +23,17 @@ CORE = (
 )
 # These parts rarely change, so CI runs only their fast tests and those marked `in_ci`.
 STABLE = (
-    "tests/engines/peers_",
+    "tests/contrib/peers/",
     "tests/experiments/",
-    "tests/peers/",
     "tests/trainer/finetune_",
 )
 # These are the other tests of peers, fine-tuning and the host engine. `make test-release` runs the
 # slow ones, and CI only those that are marked `in_ci`.
 BEFORE_RELEASE = (
+    "tests/contrib/peers/replica_",
     "tests/engines/disks_",
     "tests/engines/host_",
     "tests/engines/mpi_features_",
-    "tests/engines/replica_",
     "tests/engines/stages_",
     "tests/interop/transformers_",
     "tests/models/pretrained_",
@@ -56,12 +55,12 @@ def apply_by_path(test):
         test.add_marker("slow")
     if test.nodeid.startswith("tests/compat/"):
         test.add_marker("oldest")
-    if test.nodeid.startswith(STABLE) and has("slow", "hosts") and not has("in_ci"):
-        test.add_marker("weekly")
     is_moved = has("slow", "hosts", "torch") and not has("in_ci", "weekly")
     if test.nodeid.startswith(BEFORE_RELEASE) and is_moved:
         test.add_marker("weekly")
         test.add_marker("release")
+    if test.nodeid.startswith(STABLE) and has("slow", "hosts") and not has("in_ci", "weekly"):
+        test.add_marker("weekly")
     if test.nodeid.startswith(CORE) and not has("slow", "weekly", "hosts", "cuda", "torch"):
         test.add_marker("quick")
 

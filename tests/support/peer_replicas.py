@@ -5,11 +5,11 @@ import numpy as np
 
 import jaxdec
 from jaxdec.config.task import Task
-from jaxdec.engines.peers import (
+from jaxdec.contrib.peers.engine import (
     kinds,
     states,
 )
-from jaxdec.peers import PROTOCOL
+from jaxdec.contrib.peers.protocol import PROTOCOL
 from jaxdec.run.build import build
 
 RATE, MOMENTUM = 0.8, 0.5

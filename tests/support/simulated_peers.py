@@ -4,12 +4,12 @@ import functools
 
 import pytest
 
-from jaxdec.peers import overview
-from jaxdec.tools import status
-from tests.peers.simulation import clock
-from tests.peers.simulation.machine import WIDTH
-from tests.peers.simulation.memory_hub import Link
-from tests.peers.simulation.world import KINDS
+from jaxdec.contrib.peers.commands import status
+from jaxdec.contrib.peers.protocol import overview
+from tests.contrib.peers.simulation import clock
+from tests.contrib.peers.simulation.machine import WIDTH
+from tests.contrib.peers.simulation.memory_hub import Link
+from tests.contrib.peers.simulation.world import KINDS
 
 MODEL = 8 * WIDTH  # Bytes. A state has three times as many.
 ENDLESS = 10**6

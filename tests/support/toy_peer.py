@@ -5,10 +5,10 @@ import time
 
 import numpy as np
 
-from jaxdec.peers.messenger import LeavingError
-from jaxdec.peers.peer import Peer
-from jaxdec.peers.plan import Plan
-from jaxdec.peers.rounds import PeerLoop
+from jaxdec.contrib.peers.protocol.messenger import LeavingError
+from jaxdec.contrib.peers.protocol.peer import Peer
+from jaxdec.contrib.peers.protocol.plan import Plan
+from jaxdec.contrib.peers.protocol.rounds import PeerLoop
 from tests.support import runs
 
 PLAN = Plan(steps=100, nodes=3, node_batch_size=1, lengths=(5,), delay=2, checkpoint_every=20)

@@ -16,14 +16,14 @@ from flax import nnx
 
 import jaxdec
 from configs import finetune
+from jaxdec.contrib.peers.engine import compatibility
 from jaxdec.distributed import gpus
-from jaxdec.engines.peers import compatibility
 from jaxdec.errors import ConfigError
 from jaxdec.models import blocks, from_pretrained, publish
 from jaxdec.run import device_memory
 from jaxdec.run.build import build
 from jaxdec.trainer.trainer import train_and_evaluate
-from tests.peers.conftest import hub
+from tests.contrib.peers.conftest import hub
 from tests.support import runs, tiny_llama
 from tests.support.host_jobs import start
 

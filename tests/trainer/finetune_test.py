@@ -22,7 +22,7 @@ from jaxdec.models.stored_weights import StoredWeight
 from jaxdec.run import build, device_memory
 from jaxdec.trainer.trainer import train_and_evaluate
 from tests import ROOT
-from tests.peers.conftest import hub
+from tests.contrib.peers.conftest import hub
 from tests.support import runs, tiny_llama
 from tests.support.host_jobs import start
 

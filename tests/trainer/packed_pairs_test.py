@@ -13,7 +13,7 @@ from jaxdec.config import elastic
 from jaxdec.loop import introduction
 from jaxdec.run.build import build
 from jaxdec.trainer.trainer import train_and_evaluate
-from tests.peers.conftest import hub  # noqa: F401
+from tests.contrib.peers.conftest import hub  # noqa: F401
 from tests.support import runs
 from tests.support.host_jobs import start  # noqa: F401
 

@@ -23,8 +23,8 @@ from jaxdec.config.completion import complete_config
 from jaxdec.config.settings import resolve, resolve_mesh
 from jaxdec.config.task import Task
 from jaxdec.config.variants import with_allreduce
+from jaxdec.contrib.peers.engine import states as peer_states
 from jaxdec.distributed import engine_table
-from jaxdec.engines.peers import states as peer_states
 from jaxdec.errors import ConfigError, warn
 from jaxdec.gossip import Gossip, all_reduce_bytes, references
 from jaxdec.loop.reporting.throughput import model_flops

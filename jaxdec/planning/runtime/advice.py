@@ -10,8 +10,8 @@ import math
 
 from rich.filesize import decimal
 
-from jaxdec.peers import pacing
-from jaxdec.peers.plan import Kind
+from jaxdec.contrib.peers.protocol import pacing
+from jaxdec.contrib.peers.protocol.plan import Kind
 from jaxdec.planning.runtime.options import MethodTraffic
 from jaxdec.planning.runtime.profile import Profile
 

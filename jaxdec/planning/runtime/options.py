@@ -21,13 +21,13 @@ from jaxdec.config.completion import with_overrides
 from jaxdec.config.settings import resolve, resolve_mesh, resolve_outer
 from jaxdec.config.stable_graphs import instability, outer_instability
 from jaxdec.config.validate import check_references
+from jaxdec.contrib.peers.engine import kinds
+from jaxdec.contrib.peers.protocol import pacing
 from jaxdec.distributed import engine_table
 from jaxdec.engines.asynchronous import averaging_rate
-from jaxdec.engines.peers import kinds
 from jaxdec.errors import ConfigError
 from jaxdec.gossip import Gossip, feedback, momentum, references, sparse
 from jaxdec.gossip.wire import Int2, Int8, message_bytes
-from jaxdec.peers import pacing
 from jaxdec.planning import token_cost, verdict
 from jaxdec.planning.runtime import local_steps, pairs, peers
 from jaxdec.planning.runtime.peers import Peers

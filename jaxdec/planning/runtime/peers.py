@@ -9,10 +9,10 @@ from ml_collections import ConfigDict
 
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.local_updates import SyncSchedule
-from jaxdec.engines.peers import fragments
-from jaxdec.peers import pacing
-from jaxdec.peers.plan import ROUND_TRIPS, Kind
-from jaxdec.peers.records import Speed
+from jaxdec.contrib.peers.engine import fragments
+from jaxdec.contrib.peers.protocol import pacing
+from jaxdec.contrib.peers.protocol.plan import ROUND_TRIPS, Kind
+from jaxdec.contrib.peers.protocol.records import Speed
 from jaxdec.planning.runtime.profile import Profile
 from jaxdec.runtime_model.network import Link
 

@@ -9,8 +9,8 @@ from matplotlib.figure import Figure
 from ml_collections import ConfigDict
 from rich.table import Table
 
+from jaxdec.contrib.peers.protocol import pacing
 from jaxdec.distributed import engine_table
-from jaxdec.peers import pacing
 from jaxdec.planning import token_cost, verdict
 from jaxdec.planning.runtime import local_steps, pairs
 from jaxdec.planning.runtime.options import MethodTraffic, Option

@@ -13,10 +13,10 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import IO
 
-from jaxdec import peers
+from jaxdec.contrib.peers import protocol
+from jaxdec.contrib.peers.protocol import options
 from jaxdec.distributed import launchers
 from jaxdec.errors import RETRY, ConfigError, print_error
-from jaxdec.peers import options
 
 # After a process fails, the others have this many seconds to report it and exit by themselves.
 PATIENCE = 4.0
@@ -136,8 +136,8 @@ def run_peers(command: Sequence[str], processes: int, devices: int | None) -> in
 
     They meet at the hub that the environment names, or else at a temporary one on loopback.
     """
-    peers.check_installed()
-    from jaxdec.peers import hub
+    protocol.check_installed()
+    from jaxdec.contrib.peers.protocol import hub
 
     variables = {options.MIN_PEERS: os.environ.get(options.MIN_PEERS) or str(processes)}
     launcher = functools.partial(Launcher, command, processes, devices, survives_kills=True)

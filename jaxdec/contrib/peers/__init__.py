@@ -1,0 +1,1 @@
+"""Training on machines that join and leave a run (`engine="peers"`)."""

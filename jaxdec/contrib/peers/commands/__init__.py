@@ -1,0 +1,1 @@
+"""The commands `jaxdec hub`, `jaxdec status` and `jaxdec runs`."""

@@ -1,0 +1,1 @@
+"""Trains a model as one peer, with the loop that `protocol` provides."""

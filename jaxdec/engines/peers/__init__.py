@@ -1,1 +1,0 @@
-"""Training on machines that join and leave. `jaxdec.peers` has the protocol."""
