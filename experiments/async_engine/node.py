@@ -20,6 +20,8 @@ import numpy as np
 from configs import default
 from jaxdec import topology
 from jaxdec._typing import PyTree
+from jaxdec.contrib.host_engine import steps
+from jaxdec.contrib.host_engine.exchange import BackgroundExchange
 from jaxdec.distributed import world
 from jaxdec.engines.asynchronous import runner, thread_endpoint
 from jaxdec.engines.asynchronous.group import Group
@@ -34,8 +36,6 @@ from jaxdec.engines.asynchronous.worker import (
     Tickets,
     Worker,
 )
-from jaxdec.engines.host import steps
-from jaxdec.engines.host.exchange import BackgroundExchange
 from jaxdec.run.build import build
 from jaxdec.topology import pairs as graph
 

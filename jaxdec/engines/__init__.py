@@ -52,7 +52,7 @@ def train(run: Run, folder: storage.Path | None) -> Store:
     if run.settings.traits.is_one_program:
         from jaxdec.engines.spmd import train_run
     elif run.settings.traits.is_synchronous_mpi:
-        from jaxdec.engines.host.trainer import train_run
+        from jaxdec.contrib.host_engine.trainer import train_run
     elif run.settings.traits.has_workers:
         from jaxdec.engines.asynchronous.trainer import train_run
     else:

@@ -25,9 +25,9 @@ from jaxdec import engines
 from jaxdec import topology as topologies
 from jaxdec.config import variants
 from jaxdec.console import screen
+from jaxdec.contrib.host_engine.buckets import members
 from jaxdec.distributed import engine_table
 from jaxdec.distributed.world import World
-from jaxdec.engines.host.buckets import members
 from jaxdec.errors import ConfigError
 from jaxdec.planning.audit.targets import rate
 from jaxdec.planning.runtime import fitting, host, spmd, traces

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
+from jaxdec.contrib.host_engine.compression import Compressor
 from jaxdec.distributed import transport
-from jaxdec.engines.host.compression import Compressor
 from tests.support import host_jobs, runs
 from tests.support.host_jobs import start
 

@@ -6,7 +6,7 @@ from unittest import mock
 
 import numpy as np
 
-from jaxdec.engines.host.exchange import BackgroundExchange
+from jaxdec.contrib.host_engine.exchange import BackgroundExchange
 
 
 def test_the_wait_is_for_the_newest_exchange_and_ends_when_that_is_overdue():

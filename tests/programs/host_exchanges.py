@@ -7,9 +7,9 @@ import sys
 import numpy as np
 
 from jaxdec import topology
+from jaxdec.contrib.host_engine.exchange import BackgroundExchange
+from jaxdec.contrib.host_engine.rounds import NeighbourTable
 from jaxdec.distributed import world
-from jaxdec.engines.host.exchange import BackgroundExchange
-from jaxdec.engines.host.rounds import NeighbourTable
 
 SIZES, STEPS = (100_003, 2, 40_000), 7  # floats
 

@@ -11,10 +11,10 @@ import pytest
 from jax import lax
 
 from jaxdec import Gossip, algorithms, topology
+from jaxdec.contrib.host_engine.exchange import BackgroundExchange
+from jaxdec.contrib.host_engine.rounds import NeighbourTable
+from jaxdec.contrib.host_engine.stages import StagedProgram
 from jaxdec.distributed.world import connect
-from jaxdec.engines.host.exchange import BackgroundExchange
-from jaxdec.engines.host.rounds import NeighbourTable
-from jaxdec.engines.host.stages import StagedProgram
 from jaxdec.errors import ConfigError
 
 N = 3

@@ -7,7 +7,7 @@ import sys
 import numpy as np
 import pytest
 
-from jaxdec.engines.host.rounds import NeighbourTable
+from jaxdec.contrib.host_engine.rounds import NeighbourTable
 from tests.programs import host_exchanges
 from tests.support import runs
 from tests.support.mpi_jobs import MPIRUN, OPTIONS, TOLERANT

@@ -30,11 +30,10 @@ STABLE = (
 # These are the other tests of peers, fine-tuning and the host engine. `make test-release` runs the
 # slow ones, and CI only those that are marked `in_ci`.
 BEFORE_RELEASE = (
+    "tests/contrib/host_engine/",
     "tests/contrib/peers/replica_",
     "tests/engines/disks_",
-    "tests/engines/host_",
     "tests/engines/mpi_features_",
-    "tests/engines/stages_",
     "tests/interop/transformers_",
     "tests/models/pretrained_",
     "tests/models/quantization_",

@@ -8,12 +8,12 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
+from jaxdec.contrib.host_engine.buckets import BYTES
+from jaxdec.contrib.host_engine.exchange import BackgroundExchange
+from jaxdec.contrib.host_engine.rounds import NeighbourTable
+from jaxdec.contrib.host_engine.steps import stepper
 from jaxdec.distributed.world import World
 from jaxdec.engines.asynchronous import build
-from jaxdec.engines.host.buckets import BYTES
-from jaxdec.engines.host.exchange import BackgroundExchange
-from jaxdec.engines.host.rounds import NeighbourTable
-from jaxdec.engines.host.steps import stepper
 from jaxdec.engines.node import NodeModel, make_gradient_fn
 from jaxdec.loop.run_context import no_gc_of_existing_objects
 from jaxdec.run.program import Program

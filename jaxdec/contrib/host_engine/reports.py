@@ -11,8 +11,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import jax
 import numpy as np
 
-from jaxdec.engines.host.exchange import BackgroundExchange
-from jaxdec.engines.host.nodes import Node
+from jaxdec.contrib.host_engine.exchange import BackgroundExchange
+from jaxdec.contrib.host_engine.nodes import Node
 from jaxdec.engines.node import host_state
 from jaxdec.errors import TrainingInterruptedError
 from jaxdec.loop.reporter import Reporter

@@ -18,11 +18,11 @@ from jax.sharding import Mesh
 
 from jaxdec import data
 from jaxdec._typing import PyTree
+from jaxdec.contrib.host_engine import steps
+from jaxdec.contrib.host_engine.exchange import BackgroundExchange
+from jaxdec.contrib.host_engine.rounds import NeighbourTable
+from jaxdec.contrib.host_engine.stages import AXIS, StagedProgram
 from jaxdec.distributed.placement import REPLICATED
-from jaxdec.engines.host import steps
-from jaxdec.engines.host.exchange import BackgroundExchange
-from jaxdec.engines.host.rounds import NeighbourTable
-from jaxdec.engines.host.stages import AXIS, StagedProgram
 from jaxdec.engines.node import NodeModel, make_gradient_fn
 from jaxdec.run.node_step import make_node_step, shared_key
 from jaxdec.run.program import Program

@@ -11,9 +11,9 @@ import optax
 import pytest
 
 from jaxdec import nodes, topology
-from jaxdec.engines.host import buckets
-from jaxdec.engines.host.rounds import NeighbourTable
-from jaxdec.engines.host.steps import GossipStepper
+from jaxdec.contrib.host_engine import buckets
+from jaxdec.contrib.host_engine.rounds import NeighbourTable
+from jaxdec.contrib.host_engine.steps import GossipStepper
 from jaxdec.errors import ConfigError
 from jaxdec.run import build as run
 from jaxdec.trainer.trainer import train_and_evaluate

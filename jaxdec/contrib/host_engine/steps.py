@@ -20,13 +20,13 @@ from jaxdec import topology
 from jaxdec._typing import PyTree
 from jaxdec.algorithms.averaging import divided_by_weight
 from jaxdec.config.settings import AlgorithmSettings, Settings
+from jaxdec.contrib.host_engine import buckets
+from jaxdec.contrib.host_engine.buckets import Buckets
+from jaxdec.contrib.host_engine.compression import Compressor
+from jaxdec.contrib.host_engine.exchange import BackgroundExchange
+from jaxdec.contrib.host_engine.rounds import NeighbourTable
 from jaxdec.engines import encoding
 from jaxdec.engines.encoding import Weight
-from jaxdec.engines.host import buckets
-from jaxdec.engines.host.buckets import Buckets
-from jaxdec.engines.host.compression import Compressor
-from jaxdec.engines.host.exchange import BackgroundExchange
-from jaxdec.engines.host.rounds import NeighbourTable
 from jaxdec.gossip import PrecomputedGossip
 from jaxdec.gossip.packing import unravel
 from jaxdec.run.node_step import shared_key

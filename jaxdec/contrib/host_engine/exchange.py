@@ -15,9 +15,9 @@ from typing import Any
 
 import numpy as np
 
+from jaxdec.contrib.host_engine.rounds import NeighbourTable
 from jaxdec.distributed.transport import FIRST_TAG, IDLE_SLEEP, MAX_SLEEP, MIN_SLEEP, Transfer
 from jaxdec.distributed.world import World, ring_reduce
-from jaxdec.engines.host.rounds import NeighbourTable
 
 IN_FLIGHT = 2  # Concurrent sends. With more, the first bucket would arrive as late as the last.
 TAGS_PER_LANE = 1 << 15

@@ -8,10 +8,10 @@ from typing import Any
 import jax
 
 from jaxdec import storage
+from jaxdec.contrib.host_engine.exchange import BackgroundExchange
+from jaxdec.contrib.host_engine.nodes import BucketedNode, Node, StagedNode
+from jaxdec.contrib.host_engine.reports import Reports
 from jaxdec.distributed.world import World
-from jaxdec.engines.host.exchange import BackgroundExchange
-from jaxdec.engines.host.nodes import BucketedNode, Node, StagedNode
-from jaxdec.engines.host.reports import Reports
 from jaxdec.engines.mpi import trainer as mpi
 from jaxdec.engines.mpi.checkpoints import NodeCheckpoints
 from jaxdec.engines.mpi.recovery import Snapshots

@@ -16,9 +16,9 @@ import numpy as np
 from jax.extend import core
 
 from jaxdec._typing import PyTree
+from jaxdec.contrib.host_engine import buckets
+from jaxdec.contrib.host_engine.exchange import BackgroundExchange
 from jaxdec.distributed import messages
-from jaxdec.engines.host import buckets
-from jaxdec.engines.host.exchange import BackgroundExchange
 from jaxdec.errors import ConfigError
 from jaxdec.xla import compiler, internals
 from jaxdec.xla.calls import donation
