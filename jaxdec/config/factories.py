@@ -24,8 +24,7 @@ from jaxdec._arrays import tree_bytes
 from jaxdec.config import random_graphs, stable_graphs, task
 from jaxdec.config.completion import with_overrides
 from jaxdec.config.defaults import USUAL_GRAPH
-from jaxdec.data import synthetic
-from jaxdec.data.chats import conversations, packing
+from jaxdec.data import conversations, packing, synthetic
 from jaxdec.data.parallel_text.translation import PairsDataset
 from jaxdec.data.sources import UserData
 from jaxdec.data.text import token_files

@@ -28,8 +28,7 @@ from jaxdec import storage
 from jaxdec.config import factories, task
 from jaxdec.config.defaults import default_config
 from jaxdec.config.saved_fields import RECORD, by_dotted_name, default_fields
-from jaxdec.data import NAMES, prepared, record_files
-from jaxdec.data.chats import conversations
+from jaxdec.data import NAMES, conversations, prepared, record_files
 from jaxdec.data.parallel_text import trans_de_en, wmt14, wmt14_en_fr
 from jaxdec.data.text import stdlib, token_files
 from jaxdec.data.vision import fashion_mnist, imagenet, records

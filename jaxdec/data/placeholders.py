@@ -4,10 +4,8 @@ import dataclasses
 
 import numpy as np
 
-from jaxdec.data.chats.chat_tokenizer import Tokens
-from jaxdec.data.chats.conversations import MAX_DEFAULT_CONTEXT
-from jaxdec.data.chats.packing import pack
 from jaxdec.data.dataset import ArrayExamples, Batch, Dataset
+from jaxdec.data.packing import MAX_DEFAULT_CONTEXT, Tokens, pack
 from jaxdec.data.parallel_text.sentence_pairs import SentencePairs, Texts
 from jaxdec.data.parallel_text.translation import LONGEST, PairsDataset
 

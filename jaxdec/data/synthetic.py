@@ -14,10 +14,9 @@ from typing import Any
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from jaxdec.data import huggingface
-from jaxdec.data.chats import conversations, packing
-from jaxdec.data.chats.chat_tokenizer import Tokens
+from jaxdec.data import huggingface, packing
 from jaxdec.data.dataset import ArrayExamples, Batch, Dataset
+from jaxdec.data.packing import Tokens
 from jaxdec.data.parallel_text.sentence_pairs import END, SentencePairs, Texts
 from jaxdec.data.parallel_text.translation import LONGEST, Translation
 from jaxdec.data.placeholders import Outline, PackedOutline, PairsOutline
@@ -140,8 +139,8 @@ def _conversations(
         fields["pretrained"], fields.get("revision"), fields.get("base")
     )
     vocabulary = repository.json("config.json")["vocab_size"]
-    longest = conversations.MAX_DEFAULT_CONTEXT
-    context = fields.get("context") or conversations.default_context(repository, longest)
+    longest = packing.MAX_DEFAULT_CONTEXT
+    context = fields.get("context") or packing.default_context(repository, longest)
 
     def split(count: int) -> packing.PackedExamples:
         tokens = rng.integers(vocabulary, size=(count, context + 1), dtype=np.int32)

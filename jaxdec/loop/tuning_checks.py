@@ -7,7 +7,7 @@ import jax
 import numpy as np
 from flax import nnx
 
-from jaxdec.data.chats import packing
+from jaxdec.data import packing
 from jaxdec.errors import ConfigError, first_few, warn
 from jaxdec.loop.run_context import RunContext
 from jaxdec.models import pretrained

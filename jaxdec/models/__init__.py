@@ -1,7 +1,7 @@
 """Built-in Flax NNX models, and the conversion of any model to a pure function."""
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import jax
 from flax import nnx
@@ -15,12 +15,28 @@ from jaxdec.models.efficientnet import EfficientNetB0
 from jaxdec.models.gpt import Gpt
 from jaxdec.models.mlp import Mlp
 from jaxdec.models.mobilenet import MobileNetV2
-from jaxdec.models.pretrained import from_pretrained
 from jaxdec.models.pure import Pure, take_apart
 from jaxdec.models.resnet import ResNet, ResNet20
 from jaxdec.models.transformer import Transformer
 from jaxdec.models.vgg import Vgg16
 from jaxdec.models.wide_resnet import WideResNet
+
+if TYPE_CHECKING:
+    from jaxdec.models.pretrained import from_pretrained
+else:
+
+    def __getattr__(name: str) -> Any:
+        """Imports `from_pretrained` on first use."""
+        if name != "from_pretrained":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from jaxdec.models.pretrained import from_pretrained
+
+        return from_pretrained
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
 
 NAMES: dict[str, Callable[..., nnx.Module]] = {
     "cnn": Cnn,

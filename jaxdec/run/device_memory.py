@@ -15,7 +15,7 @@ from ml_collections import ConfigDict
 from jaxdec._arrays import default_device, tree_bytes
 from jaxdec.config import factories
 from jaxdec.console import if_slow, screen
-from jaxdec.data.chats import conversations
+from jaxdec.data import conversations
 from jaxdec.distributed import engine_table, gpu_memory, hosts
 from jaxdec.errors import ConfigError, DeviceMemoryError, warn
 from jaxdec.gossip import references

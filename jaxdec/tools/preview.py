@@ -19,9 +19,9 @@ from rich.text import Text
 
 from jaxdec.config import factories
 from jaxdec.console import screen
-from jaxdec.data import Batch, huggingface
-from jaxdec.data.chats import conversations
-from jaxdec.data.chats.chat_tokenizer import ChatTokenizer, Tokens
+from jaxdec.data import Batch, conversations, huggingface
+from jaxdec.data.chats.chat_tokenizer import ChatTokenizer
+from jaxdec.data.packing import Tokens
 from jaxdec.errors import ConfigError
 from jaxdec.tools import command
 

@@ -12,8 +12,8 @@ import pytest
 from flax import nnx
 
 import jaxdec
-from jaxdec.data.chats import packing
-from jaxdec.data.chats.chat_tokenizer import Tokens
+from jaxdec.data import packing
+from jaxdec.data.packing import Tokens
 from jaxdec.errors import ConfigError
 from jaxdec.loop.results import model_files
 from jaxdec.models import Gpt, attention, blocked_attention, from_pretrained, lora, take_apart

@@ -12,6 +12,7 @@ import numpy as np
 from jaxdec import errors
 from jaxdec.data.chats.chat_template import ChatTemplate, Messages, Span
 from jaxdec.data.huggingface import Repository
+from jaxdec.data.packing import Tokens
 from jaxdec.data.pieces import PIECE, cut
 from jaxdec.errors import DataError
 
@@ -19,13 +20,6 @@ from jaxdec.errors import DataError
 _END_TOKENS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[EOS]")
 _BATCH = 16 * PIECE  # About this many characters are tokenized together.
 _CONTEXT = 256  # A cut is tested with this many characters on each side.
-
-
-class Tokens(NamedTuple):
-    """A tokenized example."""
-
-    ids: np.ndarray  # int32
-    learned: np.ndarray  # bool; whether the loss covers the token
 
 
 class Rendered(NamedTuple):

@@ -8,7 +8,8 @@ import functools
 
 import numpy as np
 
-from jaxdec.data.chats.chat_tokenizer import ChatTokenizer, Rendered, Tokens
+from jaxdec.data.chats.chat_tokenizer import ChatTokenizer, Rendered
+from jaxdec.data.packing import Tokens
 
 
 class Aligner:

@@ -17,9 +17,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdec.data import record_readers
-from jaxdec.data.chats.chat_tokenizer import ChatTokenizer, Rendered, Tokens, joined
+from jaxdec.data.chats.chat_tokenizer import ChatTokenizer, Rendered, joined
 from jaxdec.data.chats.prompt_tokens import Aligner
 from jaxdec.data.chats.record_forms import Forms, Text
+from jaxdec.data.packing import Tokens
 from jaxdec.data.progress import TaskProgress
 from jaxdec.errors import DataError, warn
 

@@ -1,26 +1,22 @@
-"""Conversations, instructions or text from the user's files, for fine-tuning a published model."""
+"""Makes the dataset "conversations" from files: its packed rows, its test split and its report."""
 
 import hashlib
 import itertools
-import json
 import pathlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxdec import storage
-from jaxdec.data import huggingface, record_files, record_readers
-from jaxdec.data.chats import packing, tokenized
-from jaxdec.data.chats.chat_tokenizer import ChatTokenizer, Tokens
+from jaxdec.data import huggingface, packing, record_files, record_readers
+from jaxdec.data.chats import tokenized
+from jaxdec.data.chats.chat_tokenizer import ChatTokenizer
 from jaxdec.data.chats.record_forms import Forms
 from jaxdec.data.dataset import Dataset
+from jaxdec.data.packing import Tokens
 from jaxdec.errors import DataError, first_few, warn
 from jaxdec.files import tables
 
-NAME = "conversations"
-NEEDS = "data.files in JSON, Parquet, CSV or text, and model.pretrained; jaxdec[huggingface]"
-MAX_DEFAULT_CONTEXT = 2048
 TEST_SHARE, MAX_TEST_RECORDS = 0.05, 1000
 
 _SHOWN = 12  # remarks in a report
@@ -33,7 +29,7 @@ class _ConversationRecord(NamedTuple):
 
 
 class Arguments(NamedTuple):
-    """What a dataset is made from. See `load`."""
+    """What a dataset is made from. See `jaxdec.data.conversations.load`."""
 
     repository: huggingface.Repository
     files: record_files.Files
@@ -47,51 +43,11 @@ Split = list[list[_ConversationRecord]]  # The records of each file.
 Notes = dict[str, tuple[int, str]]  # How many records a remark applies to, and where the first is.
 
 
-def load(
-    data_dir: pathlib.Path,
-    files: record_files.Files,
-    pretrained: storage.PathLike,
-    revision: str | None = None,
-    context: int | None = None,
-    test_files: record_files.Files | None = None,
-    columns: str | Mapping[str, str] | None = None,
-    chat_template_kwargs: str | Mapping[str, Any] | None = None,
-    base: storage.PathLike | None = None,
-    whole_conversations: bool = False,
-) -> Dataset:
-    """Reads, tokenizes and packs records. docs/fine-tuning.md describes their fields.
-
-    Args:
-      data_dir: The tokens of large files are cached in its subfolder "conversations".
-      files: Files, folders or glob patterns, in a list or separated by commas.
-      pretrained: The Hub name or folder of the model whose tokenizer and chat template to apply.
-      revision: The model's version on the Hub.
-      context: The tokens per row. By default, the smallest multiple of 128 that holds the longest
-        record, up to 2048 and the model's limit.
-      test_files: The test records. By default, they are the validation or test split among `files`.
-        Without one, 5 % of the records are held out, up to 1000 distinct ones. They are chosen by
-        their content, so duplicates stay in one split.
-      columns: Maps the files' own column names to "prompt", "completion", "system", "messages" or
-        "text". It is a dict, or a string such as "Frage=prompt,Antwort=completion".
-      chat_template_kwargs: Variables of the chat template, as a dict or in JSON. A record's field
-        of the same name overrides them.
-      base: If `pretrained` is an adapter: its base model, if not the one that it names.
-      whole_conversations: Whether a conversation is always one example. Otherwise an answer becomes
-        an example of its own if the template writes it, or its prompt, differently in generation.
-
-    Raises:
-      DataError: A file or record is invalid, or a split would be empty.
-      ConfigError: The model cannot be found.
-    """
-    if context is not None and context < 1:
-        raise DataError(f"data.context={context} must be at least 1")
-    repository = huggingface.resolve(pretrained, revision, base)
-    variables = _variables(chat_template_kwargs)
-    given = Arguments(repository, files, test_files, context, columns, variables)
-    tokenizer = ChatTokenizer(repository)
-    forms = Forms(columns, has_template=bool(tokenizer.templates))
-    splits = not whole_conversations
-    reader = tokenized.Reader(tokenizer, forms, variables, data_dir / NAME, splits=splits)
+def make(given: Arguments, cache: pathlib.Path, *, splits: bool) -> Dataset:
+    """Returns the dataset. With `splits`, an answer may become an example of its own."""
+    tokenizer = ChatTokenizer(given.repository)
+    forms = Forms(given.columns, has_template=bool(tokenizer.templates))
+    reader = tokenized.Reader(tokenizer, forms, given.variables, cache, splits=splits)
     return packed(given, tokenizer, reader, tokenizer.begin_tokens())
 
 
@@ -107,7 +63,7 @@ def packed(
     if found.warning:
         warn(found.warning)
     read, found = _read(reader, found)
-    width = context or default_context(
+    width = context or packing.default_context(
         repository, max(x.lengths.max(initial=2) for x in read.values())
     )
 
@@ -185,23 +141,6 @@ def _growth(files: Collection[tokenized.TokenizedFile]) -> str:
         f"which makes {after:,} tokens of {before:,} ({after / before - 1:+.0%}), unless you set "
         "data.whole_conversations=True"
     )
-
-
-def _variables(given: str | Mapping[str, Any] | None) -> dict[str, Any]:
-    try:
-        return {**(json.loads(given) if isinstance(given, str) else given or {})}
-    except (TypeError, ValueError) as error:
-        raise DataError(
-            f"data.chat_template_kwargs={given!r} is not a JSON object; write it as in "
-            """'{"enable_thinking": false}'"""
-        ) from error
-
-
-def default_context(repository: huggingface.Repository, longest: int) -> int:
-    """Returns the length of a row for records of up to `longest` tokens."""
-    config = repository.json("config.json")
-    limit = config.get("max_position_embeddings") or config.get("n_positions")
-    return int(min(-(-(longest - 1) // 128) * 128, MAX_DEFAULT_CONTEXT, limit or np.inf))
 
 
 def _records(

@@ -2,13 +2,22 @@
 
 import bisect
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxdec.data.chats.chat_tokenizer import Tokens
+from jaxdec.data import huggingface
 from jaxdec.data.dataset import Subset
 from jaxdec.data.indexed import ArraySource
+
+MAX_DEFAULT_CONTEXT = 2048
+
+
+class Tokens(NamedTuple):
+    """A tokenized example."""
+
+    ids: np.ndarray  # int32
+    learned: np.ndarray  # bool; whether the loss covers the token
 
 
 class PackedExamples(ArraySource):
@@ -17,7 +26,7 @@ class PackedExamples(ArraySource):
     Attributes:
       report: A line about where they come from, which a run prints when it starts.
       added_tokens: The text of the tokenizer's special and added tokens, by id.
-      arguments: The `conversations.Arguments` that the rows were made from.
+      arguments: What the dataset "conversations" made the rows from.
     """
 
     report = ""
@@ -30,6 +39,13 @@ def rows_of(examples: Any) -> PackedExamples | None:
     while isinstance(examples, Subset):
         examples = examples.whole
     return examples if isinstance(examples, PackedExamples) and examples.arguments else None
+
+
+def default_context(repository: huggingface.Repository, longest: int) -> int:
+    """Returns the length of a row for records of up to `longest` tokens."""
+    config = repository.json("config.json")
+    limit = config.get("max_position_embeddings") or config.get("n_positions")
+    return int(min(-(-(longest - 1) // 128) * 128, MAX_DEFAULT_CONTEXT, limit or np.inf))
 
 
 def pack(files: Sequence[Sequence[Tokens]], context: int) -> PackedExamples:
