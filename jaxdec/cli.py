@@ -55,7 +55,9 @@ COMMANDS = {
     ),
     "replay": Command("jaxdec.tools.replay", "start", "replay an asynchronous run from its trace"),
     "data": Command("jaxdec.tools.data", "main", "list and prepare datasets"),
-    "preview": Command("jaxdec.tools.preview", "start", "show what fine-tuning will learn"),
+    "preview": Command(
+        "jaxdec.contrib.finetuning.preview", "start", "show what fine-tuning will learn"
+    ),
     "export": Command("jaxdec.tools.export", "main", "write a run's mean model for other programs"),
 }
 # The headings of `jaxdec --help`, and the commands under each.

@@ -18,7 +18,7 @@ import jaxdec
 from experiments.finetune import pairs
 from experiments.study import markdown, read_lines, report, write_lines
 from jaxdec.config import factories
-from jaxdec.models import publish
+from jaxdec.contrib.finetuning.models import publish
 from jaxdec.trainer.trainer import train_and_evaluate
 
 HERE = pathlib.Path(__file__).parent

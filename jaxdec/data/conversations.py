@@ -13,7 +13,7 @@ from jaxdec.data.dataset import Dataset
 from jaxdec.errors import DataError
 
 with epy.lazy_imports():
-    from jaxdec.data.chats import dataset
+    from jaxdec.contrib.finetuning.chats import dataset
 
 NAME = "conversations"
 NEEDS = "data.files in JSON, Parquet, CSV or text, and model.pretrained; jaxdec[huggingface]"

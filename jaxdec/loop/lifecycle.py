@@ -14,16 +14,9 @@ from jaxdec.algorithms import scaling
 from jaxdec.config import factories, ignored, stable_graphs
 from jaxdec.config.settings import Settings
 from jaxdec.console import is_silenced, screen
+from jaxdec.contrib.finetuning import tuning_checks
 from jaxdec.errors import ConfigError, warn, warn_on_failure
-from jaxdec.loop import (
-    divergence,
-    earlier_history,
-    idle_devices,
-    introduction,
-    messages,
-    rescoring,
-    tuning_checks,
-)
+from jaxdec.loop import divergence, earlier_history, idle_devices, introduction, messages, rescoring
 from jaxdec.loop.data_order import DataOrder
 from jaxdec.loop.reporting import callback_record, wandb_board
 from jaxdec.loop.reporting.callback_record import CallbackRecord

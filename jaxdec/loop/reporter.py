@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdec.config.settings import Settings
+from jaxdec.contrib.finetuning import tuning_checks
 from jaxdec.data.normalize import named_arrays
 from jaxdec.distributed import job_file
 from jaxdec.distributed.placement import to_host
 from jaxdec.errors import DeviceMemoryError
-from jaxdec.loop import tuning_checks
 from jaxdec.loop.data_order import DataOrder
 from jaxdec.loop.divergence import DivergenceTracker
 from jaxdec.loop.reporting.metrics import MetricBuffer

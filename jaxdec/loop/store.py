@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from jaxdec import storage
+from jaxdec.contrib.finetuning import tuning_checks
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
 from jaxdec.identity import saved as fingerprint
-from jaxdec.loop import data_order, model_checks, scoring_changes, tuning_checks
+from jaxdec.loop import data_order, model_checks, scoring_changes
 from jaxdec.loop.reporting import scoring
 from jaxdec.loop.reporting.metrics import read_records
 from jaxdec.loop.results.collect import Model, by_node, collect_result

@@ -22,14 +22,14 @@ from jaxdec.models.vgg import Vgg16
 from jaxdec.models.wide_resnet import WideResNet
 
 if TYPE_CHECKING:
-    from jaxdec.models.pretrained import from_pretrained
+    from jaxdec.contrib.finetuning.models.pretrained import from_pretrained
 else:
 
     def __getattr__(name: str) -> Any:
         """Imports `from_pretrained` on first use."""
         if name != "from_pretrained":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from jaxdec.models.pretrained import from_pretrained
+        from jaxdec.contrib.finetuning.models.pretrained import from_pretrained
 
         return from_pretrained
 

@@ -11,6 +11,7 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec.config import task
 from jaxdec.config.task import OBJECTS
+from jaxdec.contrib.finetuning.models import pretrained
 from jaxdec.data.sources import EachNode
 from jaxdec.errors import ConfigError
 from jaxdec.loop.results import model_files, optimizer_states
@@ -18,7 +19,7 @@ from jaxdec.loop.results.arrays import metrics_until, model_arrays
 from jaxdec.loop.results.collect import stored_models
 from jaxdec.loop.results.result import Result, with_best
 from jaxdec.loop.resuming import frozen, node_labels
-from jaxdec.models import builders, pretrained
+from jaxdec.models import builders
 from jaxdec.models.adapters import flax_linen
 from jaxdec.models.pure import Pure, take_apart, with_master_weights
 from jaxdec.models.sharding import shard_locally

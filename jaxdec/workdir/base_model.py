@@ -10,9 +10,9 @@ from flax.traverse_util import unflatten_dict
 from ml_collections import ConfigDict
 
 from jaxdec import storage
+from jaxdec.contrib.finetuning.models import pretrained
 from jaxdec.data import huggingface
 from jaxdec.errors import CheckpointError
-from jaxdec.models import pretrained
 from jaxdec.models.adapters.flax_nnx import FrozenParam
 from jaxdec.models.gpt import Origin
 from jaxdec.workdir import workdir

@@ -10,7 +10,7 @@ from jax import P
 
 import jaxdec
 from jaxdec import models
-from jaxdec.models import families
+from jaxdec.contrib.finetuning.models import families
 from jaxdec.planning.audit import analyze, targets
 from tests.support import tiny_llama
 from tests.support.cuda_steps import as_in_training  # noqa: F401

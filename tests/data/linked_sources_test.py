@@ -6,8 +6,8 @@ import os
 import pytest
 
 from jaxdec import data
+from jaxdec.contrib.finetuning.chats.record_forms import Forms
 from jaxdec.data import record_files, record_readers
-from jaxdec.data.chats.record_forms import Forms
 from jaxdec.data.text import stdlib
 from jaxdec.data.vision import class_folders
 from jaxdec.files import folders

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from jaxdec import data
+from jaxdec.contrib.finetuning.chats.record_forms import Forms
 from jaxdec.data import record_files, record_readers
-from jaxdec.data.chats.record_forms import Forms
 from tests.support.chat_rows import examples, load
 from tests.support.tiny_llama import END, chat, write_records
 

@@ -16,9 +16,10 @@ import transformers
 from flax import nnx
 
 import jaxdec
+from jaxdec.contrib.finetuning.chats.chat_tokenizer import ChatTokenizer
+from jaxdec.contrib.finetuning.models import publish
 from jaxdec.data import huggingface
-from jaxdec.data.chats.chat_tokenizer import ChatTokenizer
-from jaxdec.models import from_pretrained, publish
+from jaxdec.models import from_pretrained
 from jaxdec.models.gpt import Gpt, RopeScaling
 from tests import ROOT
 from tests.support import chat_templates, pretraining, runs, tiny_llama
@@ -161,7 +162,7 @@ def test_logits_match_after_training_from_scratch(options, tmp_path):
     assert_same_logits(result.model, load(tmp_path / "model"))
 
 
-@pytest.mark.weekly(reason="models/from_scratch_test.py exports a tokenizer too")
+@pytest.mark.weekly(reason="from_scratch_test.py exports a tokenizer too")
 def test_a_pretrained_recipe_is_exported_with_the_tokenizer_of_its_data(tmp_path):
     """GPT-2's files name neither a class nor an end token, so they could not just be copied."""
     texts = [f"{turn['content']} {i}" for i in range(200) for turn in CONVERSATION]

@@ -23,24 +23,27 @@ CORE = (
 )
 # These parts rarely change, so CI runs only their fast tests and those marked `in_ci`.
 STABLE = (
+    "tests/contrib/finetuning/finetune_",
     "tests/contrib/peers/",
     "tests/experiments/",
-    "tests/trainer/finetune_",
 )
 # These are the other tests of peers, fine-tuning and the host engine. `make test-release` runs the
 # slow ones, and CI only those that are marked `in_ci`.
 BEFORE_RELEASE = (
+    "tests/contrib/finetuning/pretrained_",
+    "tests/contrib/finetuning/quantization_",
     "tests/contrib/host_engine/",
     "tests/contrib/peers/replica_",
     "tests/engines/disks_",
     "tests/engines/mpi_features_",
     "tests/interop/transformers_",
-    "tests/models/pretrained_",
-    "tests/models/quantization_",
 )
 SLOW_DOCTESTS = tuple(
     f"jaxdec/{name}/"
-    for name in ("config", "loop", "models", "planning", "run", "studies", "tools", "workdir")
+    for name in (
+        *("config", "contrib/finetuning/models", "loop", "models", "planning", "run", "studies"),
+        *("tools", "workdir"),
+    )
 )
 
 

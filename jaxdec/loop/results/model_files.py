@@ -16,9 +16,10 @@ from ml_collections import ConfigDict
 
 from jaxdec import data, storage
 from jaxdec._typing import PyTree
+from jaxdec.contrib.finetuning.models import publish
 from jaxdec.data.text import token_files
 from jaxdec.errors import ConfigError, warn
-from jaxdec.models import publish, pure, stored_weights
+from jaxdec.models import pure, stored_weights
 from jaxdec.models.adapters.base import by_name, is_array, is_key
 from jaxdec.storage import as_checkpoint_error, retried
 from jaxdec.xla.platforms import host_device

@@ -9,9 +9,9 @@ from etils import epy
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
+from jaxdec.contrib.finetuning.models import pretrained
 from jaxdec.distributed import hosts
 from jaxdec.errors import CheckpointError
-from jaxdec.models import pretrained
 from jaxdec.models.adapters.base import is_key
 from jaxdec.models.gpt import Origin
 from jaxdec.models.stored_weights import StoredWeight

@@ -6,9 +6,9 @@ import pytest
 import tokenizers
 
 from jaxdec import data
+from jaxdec.contrib.finetuning.chats.chat_template import ChatTemplate
+from jaxdec.contrib.finetuning.chats.chat_tokenizer import ChatTokenizer
 from jaxdec.data import huggingface
-from jaxdec.data.chats.chat_template import ChatTemplate
-from jaxdec.data.chats.chat_tokenizer import ChatTokenizer
 from tests.support import tiny_llama
 from tests.support.chat_rows import chat_tokens, examples, load, only, plain_tokens
 from tests.support.chat_templates import (

@@ -13,11 +13,12 @@ from flax import nnx
 
 import jaxdec
 from configs import finetune
+from jaxdec.contrib.finetuning import tuning_checks
+from jaxdec.contrib.finetuning.models import publish
 from jaxdec.data import huggingface
 from jaxdec.errors import ConfigError
-from jaxdec.loop import tuning_checks
 from jaxdec.loop.results import model_files
-from jaxdec.models import from_pretrained, publish
+from jaxdec.models import from_pretrained
 from jaxdec.models.stored_weights import StoredWeight
 from jaxdec.run import build, device_memory
 from jaxdec.trainer.trainer import train_and_evaluate

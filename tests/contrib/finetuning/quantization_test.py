@@ -10,8 +10,9 @@ import qwix
 import scipy.stats
 from flax import nnx
 
+from jaxdec.contrib.finetuning.models import quantization, quantized_cache, tensors
 from jaxdec.errors import ConfigError
-from jaxdec.models import from_pretrained, quantization, quantized_cache, take_apart, tensors
+from jaxdec.models import from_pretrained, take_apart
 from tests.support import tiny_llama
 
 

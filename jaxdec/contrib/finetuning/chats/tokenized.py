@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdec.contrib.finetuning.chats.chat_tokenizer import ChatTokenizer, Rendered, joined
+from jaxdec.contrib.finetuning.chats.prompt_tokens import Aligner
+from jaxdec.contrib.finetuning.chats.record_forms import Forms, Text
 from jaxdec.data import record_readers
-from jaxdec.data.chats.chat_tokenizer import ChatTokenizer, Rendered, joined
-from jaxdec.data.chats.prompt_tokens import Aligner
-from jaxdec.data.chats.record_forms import Forms, Text
 from jaxdec.data.packing import Tokens
 from jaxdec.data.progress import TaskProgress
 from jaxdec.errors import DataError, warn
@@ -27,9 +27,9 @@ from jaxdec.errors import DataError, warn
 CACHED_BYTES = 100_000  # Smaller files take no time, and would only fill the cache.
 _BATCH = 512  # records that are tokenized together
 _CODE = (
-    *("chat_template", "chat_tokenizer", "record_forms", "../record_readers"),
-    *("prompt_tokens", "template_sandbox", "tokenized", "../pieces"),
-    *("../../files/json_files", "../../files/tables", "../../files/text"),
+    *("chat_template", "chat_tokenizer", "record_forms", "../../../data/record_readers"),
+    *("prompt_tokens", "template_sandbox", "tokenized", "../../../data/pieces"),
+    *("../../../files/json_files", "../../../files/tables", "../../../files/text"),
 )
 
 

@@ -4,9 +4,9 @@ from typing import Any
 
 from flax import nnx
 
+from jaxdec.contrib.finetuning.models import families
 from jaxdec.data.text import token_files
 from jaxdec.errors import ConfigError
-from jaxdec.models import families
 from jaxdec.models.gpt import Block, Gpt
 from jaxdec.models.scan import LayerStack
 

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
-from jaxdec.models import quantization
+from jaxdec.contrib.finetuning.models import quantization
 from jaxdec.models.gpt import qkv_order
 from jaxdec.models.node_mesh import StackedParam
 

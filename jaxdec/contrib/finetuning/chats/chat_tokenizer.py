@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdec import errors
-from jaxdec.data.chats.chat_template import ChatTemplate, Messages, Span
+from jaxdec.contrib.finetuning.chats.chat_template import ChatTemplate, Messages, Span
 from jaxdec.data.huggingface import Repository
 from jaxdec.data.packing import Tokens
 from jaxdec.data.pieces import PIECE, cut

@@ -11,11 +11,11 @@ import numpy as np
 from flax import nnx
 
 from jaxdec._arrays import aligned_empty
+from jaxdec.contrib.finetuning.models import quantization, quantized_cache
+from jaxdec.contrib.finetuning.models.families import Family
 from jaxdec.data.huggingface import Repository
 from jaxdec.data.progress import TaskProgress
 from jaxdec.errors import ConfigError
-from jaxdec.models import quantization, quantized_cache
-from jaxdec.models.families import Family
 from jaxdec.models.gpt import Gpt, qkv_order
 from jaxdec.models.stored_weights import StoredWeight
 

@@ -16,10 +16,11 @@ from flax import nnx
 
 import jaxdec
 from configs import finetune
+from jaxdec.contrib.finetuning.models import publish
 from jaxdec.contrib.peers.engine import compatibility
 from jaxdec.distributed import gpus
 from jaxdec.errors import ConfigError
-from jaxdec.models import blocks, from_pretrained, publish
+from jaxdec.models import blocks, from_pretrained
 from jaxdec.run import device_memory
 from jaxdec.run.build import build
 from jaxdec.trainer.trainer import train_and_evaluate

@@ -12,11 +12,12 @@ import pytest
 from flax import nnx
 
 import jaxdec
+from jaxdec.contrib.finetuning.models import lora
 from jaxdec.data import packing
 from jaxdec.data.packing import Tokens
 from jaxdec.errors import ConfigError
 from jaxdec.loop.results import model_files
-from jaxdec.models import Gpt, attention, blocked_attention, from_pretrained, lora, take_apart
+from jaxdec.models import Gpt, attention, blocked_attention, from_pretrained, take_apart
 from jaxdec.xla.tracing.jaxprs import jaxprs_of
 from tests.support import tiny_llama
 

@@ -13,11 +13,11 @@ from flax import nnx
 from jax.typing import DTypeLike
 
 from jaxdec import errors
+from jaxdec.contrib.finetuning.chats.chat_tokenizer import ChatTokenizer
+from jaxdec.contrib.finetuning.models import families, from_scratch, pretrained, tensors
 from jaxdec.data import huggingface
-from jaxdec.data.chats.chat_tokenizer import ChatTokenizer
 from jaxdec.data.text import token_files
 from jaxdec.errors import ConfigError
-from jaxdec.models import families, from_scratch, pretrained, tensors
 from jaxdec.models.adapters.base import by_name
 from jaxdec.models.adapters.flax_nnx import FrozenParam
 from jaxdec.models.gpt import Gpt, Origin

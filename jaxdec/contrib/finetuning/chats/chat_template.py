@@ -14,7 +14,7 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jaxdec.data.chats import template_sandbox
+from jaxdec.contrib.finetuning.chats import template_sandbox
 
 Message = Mapping[str, Any]
 Messages = Sequence[Message]

@@ -8,7 +8,7 @@ import functools
 
 import numpy as np
 
-from jaxdec.data.chats.chat_tokenizer import ChatTokenizer, Rendered
+from jaxdec.contrib.finetuning.chats.chat_tokenizer import ChatTokenizer, Rendered
 from jaxdec.data.packing import Tokens
 
 

@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdec.contrib.finetuning.chats import tokenized
+from jaxdec.contrib.finetuning.chats.chat_tokenizer import ChatTokenizer
+from jaxdec.contrib.finetuning.chats.record_forms import Forms
 from jaxdec.data import huggingface, packing, record_files, record_readers
-from jaxdec.data.chats import tokenized
-from jaxdec.data.chats.chat_tokenizer import ChatTokenizer
-from jaxdec.data.chats.record_forms import Forms
 from jaxdec.data.dataset import Dataset
 from jaxdec.data.packing import Tokens
 from jaxdec.errors import DataError, first_few, warn

@@ -5,9 +5,9 @@ from collections.abc import Iterable
 
 import numpy as np
 
+from jaxdec.contrib.finetuning.models import tensors
 from jaxdec.data.huggingface import ADAPTER_CONFIG, ADAPTER_WEIGHTS, Repository
 from jaxdec.errors import ConfigError
-from jaxdec.models import tensors
 
 # The settings with which an adapter does more than add a product to the base model's matrices.
 _VARIANTS = """

@@ -11,9 +11,10 @@ import tokenizers
 from flax import nnx
 
 import jaxdec
+from jaxdec.contrib.finetuning.models import publish
 from jaxdec.data.text import token_writer
 from jaxdec.errors import ConfigError
-from jaxdec.models import from_pretrained, publish
+from jaxdec.models import from_pretrained
 from jaxdec.models.gpt import Gpt, LayerKind
 from tests.support import pretraining, runs, tiny_llama
 

@@ -11,9 +11,9 @@ import pytest
 import tokenizers
 
 from jaxdec import data
+from jaxdec.contrib.finetuning.chats import tokenized
+from jaxdec.contrib.finetuning.chats.chat_tokenizer import ChatTokenizer, Rendered
 from jaxdec.data import huggingface
-from jaxdec.data.chats import tokenized
-from jaxdec.data.chats.chat_tokenizer import ChatTokenizer, Rendered
 from tests.support import tiny_llama
 from tests.support.chat_rows import examples, load, only
 from tests.support.tiny_llama import END, START, chat, write_records

@@ -19,8 +19,8 @@ from rich.text import Text
 
 from jaxdec.config import factories
 from jaxdec.console import screen
+from jaxdec.contrib.finetuning.chats.chat_tokenizer import ChatTokenizer
 from jaxdec.data import Batch, conversations, huggingface
-from jaxdec.data.chats.chat_tokenizer import ChatTokenizer
 from jaxdec.data.packing import Tokens
 from jaxdec.errors import ConfigError
 from jaxdec.tools import command

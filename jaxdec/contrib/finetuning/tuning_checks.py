@@ -7,10 +7,10 @@ import jax
 import numpy as np
 from flax import nnx
 
+from jaxdec.contrib.finetuning.models import pretrained
 from jaxdec.data import packing
 from jaxdec.errors import ConfigError, first_few, warn
 from jaxdec.loop.run_context import RunContext
-from jaxdec.models import pretrained
 from jaxdec.models.adapters.base import by_name
 from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.program import Program

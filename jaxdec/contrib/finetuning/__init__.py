@@ -1,0 +1,1 @@
+"""Fine-tuning of published language models."""

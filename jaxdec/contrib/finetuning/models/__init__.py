@@ -1,0 +1,1 @@
+"""Loads, adapts, quantizes and exports models in the format of transformers."""
