@@ -39,6 +39,47 @@ _MEANT = {
     "accumadam": ("accumulated_adamw", ""),
     "dpsgd": ("dsgd", " with algorithm.order='awc'"),
 }
+# Those of the interfaces in use. A context variable would not reach the threads that a run starts.
+_spellings: list[Callable[[str], str]] = []
+
+
+@contextlib.contextmanager
+def spelling(spell: Callable[[str], str]) -> Iterator[None]:
+    """Lets an interface spell the names of fields in the messages that are written in this block.
+
+    `spell` gets only the name, and never a finished message, which can hold a user's text.
+
+    >>> with spelling(as_keyword):
+    ...     print(setting("mesh.data"), flag("workdir"))
+    mesh.data workdir
+    >>> print(setting("mesh.data"), flag("workdir"))
+    config.mesh.data --workdir
+    """
+    _spellings.append(spell)
+    try:
+        yield
+    finally:
+        _spellings.remove(spell)
+
+
+def as_keyword(name: str) -> str:
+    """The spelling of `fit` and `compare`, whose keywords replace flags and config fields."""
+    return name.removeprefix("--").removeprefix("config.")
+
+
+def spelled(name: str) -> str:
+    """Returns the name of an argument as the interface in use spells it, for a message."""
+    return next(reversed(_spellings), str)(name)
+
+
+def setting(field: str) -> str:
+    """Returns the name of a config field, for a message. See `spelling`."""
+    return spelled(f"config.{field}")
+
+
+def flag(name: str) -> str:
+    """Returns the name of a command's flag, for a message. See `spelling`."""
+    return spelled(f"--{name}")
 
 
 def suggestion(name: object, choices: Iterable[str]) -> str:

@@ -23,7 +23,7 @@ from typing import Any, Self
 from etils import epath
 from etils.epath import gpath
 
-from jaxdec.errors import CheckpointError, ConfigError, print_warning
+from jaxdec.errors import CheckpointError, ConfigError, flag, print_warning
 
 type Path = pathlib.Path | epath.Path
 type PathLike = str | os.PathLike[str]
@@ -81,12 +81,12 @@ class _StrictPath(gpath.PosixGPath):
                 yield from child.glob(rest) if rest else [child]
 
 
-def path(value: PathLike, field: str = "--workdir") -> Path:
+def path(value: PathLike, field: str | None = None) -> Path:
     """Returns the local path or `gs://` path that a user named.
 
     Args:
       value: A local path, which may start with "~", or a `gs://` URL.
-      field: The flag or argument that held the value, for error messages.
+      field: The flag or argument that held the value, for error messages, if not the workdir's.
 
     Raises:
       ConfigError: The URL has another scheme or a wildcard, or the clients are not installed.
@@ -97,6 +97,7 @@ def path(value: PathLike, field: str = "--workdir") -> Path:
     url = _URL.fullmatch(os.fspath(value))
     if url is None:
         return pathlib.Path(value).expanduser()
+    field = field or flag("workdir")
     if url[1] != "gs" or not url[2]:
         raise ConfigError(
             f"{field}={value} is not a supported URL; use gs://BUCKET/FOLDER or a local folder"

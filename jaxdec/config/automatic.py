@@ -10,7 +10,7 @@ from ml_collections import ConfigDict
 from jaxdec.algorithms import outer_rates
 from jaxdec.config import factories
 from jaxdec.config.defaults import AUTO, Automatic
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, setting
 
 with epy.lazy_imports():
     from jaxdec.contrib.peers.protocol import plan
@@ -49,8 +49,8 @@ def resolve_automatic(config: ConfigDict) -> ConfigDict:
         return config
     if limit is not None and not (limit > 0 and is_open(config)):
         raise ConfigError(
-            f"config.outer.hub_gb_per_hour={limit} must be positive, and needs "
-            "config.local_steps='auto'; set that, or set it to None"
+            f"{setting('outer.hub_gb_per_hour')}={limit} must be positive, and needs "
+            f"{setting('local_steps')}='auto'; set that, or set it to None"
         )
     if not is_open(config):
         return config

@@ -9,7 +9,7 @@ from jaxdec.config import task
 from jaxdec.config.defaults import FIELDS, default_config
 from jaxdec.config.fields import flat
 from jaxdec.config.warmup import open_warmups
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, setting
 
 _FIELDS = frozenset(name for name, (default, _) in FIELDS.items() if default is not ConfigDict)
 
@@ -47,7 +47,7 @@ def _fill(config: ConfigDict, defaults: ConfigDict) -> None:
         elif isinstance(default, ConfigDict):
             if not isinstance(config[name], ConfigDict):
                 raise ConfigError(
-                    f"config.{name}={config[name]!r} must be a group of fields, as in "
+                    f"{setting(name)}={config[name]!r} must be a group of fields, as in "
                     "jaxdec.default_config(); rename it if it is a field of your own"
                 )
             _fill(config[name], default)

@@ -29,7 +29,7 @@ from jaxdec.data.parallel_text.translation import PairsDataset
 from jaxdec.data.sources import UserData
 from jaxdec.data.text import token_files
 from jaxdec.distributed import engine_table
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, setting
 from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.models import builders
 from jaxdec.topology import Topology, functions, serialization
@@ -173,8 +173,9 @@ def topology_fields(config: ConfigDict, graph: Topology | None = None) -> dict[s
         fields["mean_every"] = None if graph and graph.mean_every else SLOWMO_MEAN_EVERY
     elif fields["mean_every"] is not None and fields["mean_every"] > config.steps:
         raise ConfigError(
-            f"config.topology.mean_every={fields['mean_every']} is never reached in "
-            f"config.steps={config.steps}; lower it, or set it to None to disable global averaging"
+            f"{setting('topology.mean_every')}={fields['mean_every']} is never reached in "
+            f"{setting('steps')}={config.steps}; lower it, or set it to None to disable global "
+            "averaging"
         )
     return fields
 
@@ -190,8 +191,8 @@ def _saved_topology(config: ConfigDict) -> Topology:
         graph = serialization.from_json(str(config.topology.graph))
     if graph.n != config.nodes:
         raise ConfigError(
-            f"config.topology has {graph.n} nodes, but config.nodes={config.nodes}; set "
-            f"config.nodes={graph.n}, or use a named topology"
+            f"{setting('topology')} has {graph.n} nodes, but {setting('nodes')}={config.nodes}; "
+            f"set {setting('nodes')}={graph.n}, or use a named topology"
         )
     return graph
 
@@ -253,8 +254,8 @@ def make_dataset(config: ConfigDict, *, abstract: bool = False) -> data.Dataset:
     if name == conversations.NAME:
         if config.model.pretrained is None:
             raise ConfigError(
-                f"config.model.pretrained is not set, but config.data.name={name!r} needs its "
-                "tokenizer; set it to a folder, or to a name on the Hugging Face Hub"
+                f"{setting('model.pretrained')} is not set, but {setting('data.name')}={name!r} "
+                "needs its tokenizer; set it to a folder, or to a name on the Hugging Face Hub"
             )
         given |= {field: config.model[field] for field in ("pretrained", "revision", "base")}
     with as_config_error():
@@ -275,8 +276,8 @@ def make_dataset(config: ConfigDict, *, abstract: bool = False) -> data.Dataset:
         if row_tokens is not None:
             if not isinstance(dataset, PairsDataset):
                 raise ConfigError(
-                    f"config.data.pack={row_tokens} packs sentence pairs, but config.data.name="
-                    f"{name!r} has none; set it to None"
+                    f"{setting('data.pack')}={row_tokens} packs sentence pairs, but "
+                    f"{setting('data.name')}={name!r} has none; set it to None"
                 )
             dataset = dataset.packed(row_tokens)
         return dataset if share is None else dataset.with_validation(share)
@@ -306,15 +307,16 @@ def make_model(config: ConfigDict, dataset: data.Dataset, *, abstract: bool = Fa
         crop, side = config.data.crop, dataset.input_shape[0]
         if crop not in (None, side) and parameter_bytes((crop, crop, 3)) != parameter_bytes():
             raise ConfigError(
-                f"config.data.crop={crop}, but {config.data.name} is evaluated at {side} pixels, "
-                f"and the model {name!r} takes only one size; set it to {side}, or use a ResNet"
+                f"{setting('data.crop')}={crop}, but {config.data.name} is evaluated at {side} "
+                f"pixels, and the model {name!r} takes only one size; set it to {side}, or use a "
+                "ResNet"
             )
         if abstract:
             return nnx.eval_shape(initialized)
         # An audit, and the initialization of a sharded model, only trace this function.
         if jax.default_backend() == "cpu" and not internals.is_tracing():
             limits.check_host_memory(
-                f"the model {name!r}", parameter_bytes(), "set smaller sizes in config.model"
+                f"the model {name!r}", parameter_bytes(), f"set smaller sizes in {setting('model')}"
             )
         return initialized()
 
@@ -324,11 +326,13 @@ def _open_pretrained(config: ConfigDict, dataset: data.Dataset, abstract: bool) 
     given = {field: value for field, value in config.model.items() if value is not None}
     name, source = given.pop("name"), given.pop("pretrained")
     if name != "gpt":
-        raise ConfigError(f"config.model.pretrained needs config.model.name='gpt', not {name!r}")
+        raise ConfigError(
+            f"{setting('model.pretrained')} needs {setting('model.name')}='gpt', not {name!r}"
+        )
     for field in sorted(given.keys() - inspect.signature(models.from_pretrained).parameters):
         raise ConfigError(
-            f"config.model.{field}={given[field]!r} does not apply to a pretrained model; set it "
-            "to None"
+            f"{setting(f'model.{field}')}={given[field]!r} does not apply to a pretrained model; "
+            "set it to None"
         )
     with as_config_error():
         model = models.from_pretrained(
@@ -336,13 +340,13 @@ def _open_pretrained(config: ConfigDict, dataset: data.Dataset, abstract: bool) 
         )
     if len(dataset.input_shape) != 1 or dataset.classes > model.embed.num_embeddings:
         raise ConfigError(
-            f"config.data.name={config.data.name!r} does not hold ids of the "
+            f"{setting('data.name')}={config.data.name!r} does not hold ids of the "
             f"{model.embed.num_embeddings} tokens of {source}; use data for its tokenizer"
         )
     if dataset.input_shape[0] > model.context:
         raise ConfigError(
-            f"config.data.context={dataset.input_shape[0]} is more than {source} supports; set it "
-            f"to {model.context} or less"
+            f"{setting('data.context')}={dataset.input_shape[0]} is more than {source} supports; "
+            f"set it to {model.context} or less"
         )
     return model
 
@@ -356,7 +360,7 @@ def make_partition(config: ConfigDict, dataset: data.Dataset | UserData) -> Any:
         config.task.file is None or synthetic.is_synthetic(dataset.train)
     ):
         raise ConfigError(
-            "config.data.synthetic=True replaces only built-in datasets, but this task has "
+            f"{setting('data.synthetic')}=True replaces only built-in datasets, but this task has "
             "training data of its own; set it to False"
         )
     if dataset.train is None:
@@ -391,18 +395,18 @@ def mesh_sizes(config: ConfigDict) -> dict[str, int]:
     for axis, size in given.items():
         if axis not in MESH_AXES:
             raise ConfigError(
-                f"config.mesh.{axis}={size} is not a mesh axis; "
+                f"{setting(f'mesh.{axis}')}={size} is not a mesh axis; "
                 f"{errors.suggestion(axis, MESH_AXES)}"
             )
         if size < 1:
-            raise ConfigError(f"config.mesh.{axis}={size} must be at least 1")
+            raise ConfigError(f"{setting(f'mesh.{axis}')}={size} must be at least 1")
     local = given.get("local", 1)
     node = given.get("node", config.nodes // local)
     if node * local != config.nodes:
         raise ConfigError(
-            f"config.mesh has node={node} × local={local} = {node * local} nodes, but "
-            f"config.nodes={config.nodes}; set config.nodes={node * local}, or change config.mesh "
-            "to match"
+            f"{setting('mesh')} has node={node} × local={local} = {node * local} nodes, but "
+            f"{setting('nodes')}={config.nodes}; set {setting('nodes')}={node * local}, or change "
+            f"{setting('mesh')} to match"
         )
     sizes = {"node": node, "local": local, "data": 1, "model": 1}
     return {axis: given.get(axis, size) for axis, size in sizes.items()}

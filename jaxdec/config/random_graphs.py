@@ -4,6 +4,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import errors
 from jaxdec import topology as topologies
+from jaxdec.errors import setting
 from jaxdec.topology import Topology
 from jaxdec.topology.redraw import derived_seed
 
@@ -28,7 +29,9 @@ def redraw(config: ConfigDict) -> str | None:
         return None
     value = config.topology.redraw
     if value not in (None, *REDRAWS):
-        raise errors.ConfigError(f"config.topology.redraw={value!r} must be 'run', 'step' or None")
+        raise errors.ConfigError(
+            f"{setting('topology.redraw')}={value!r} must be 'run', 'step' or None"
+        )
     is_function = config.topology.name == FUNCTION  # It has `redraw` only if it takes the seed.
     return value if value and config.nodes > 1 and (is_function or is_random(config)) else None
 
@@ -36,7 +39,7 @@ def redraw(config: ConfigDict) -> str | None:
 def seed(config: ConfigDict) -> int:
     """Returns the seed of a graph that is drawn anew for each run."""
     if (own := config.topology.seed or 0) < 0:
-        raise errors.ConfigError(f"config.topology.seed={own} must be at least 0")
+        raise errors.ConfigError(f"{setting('topology.seed')}={own} must be at least 0")
     return derived_seed(config.seed, own)
 
 

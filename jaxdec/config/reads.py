@@ -83,6 +83,6 @@ def refusal(config: ConfigDict, name: str, path: str) -> ConfigError:
     if name != "epochs":
         meant = fields.similar(name, FIELDS)[0]
         remedy = f"write config.{meant} = {config[name]!r} instead, or rename it"
-    if config.task.file is not None and "config.model." in remedy:
-        remedy = "read it in task(config), or remove it"
+        if config.task.file is not None and meant.startswith("model."):
+            remedy = "read it in task(config), or remove it"
     return ConfigError(f"nothing reads config.{name}={config[name]!r} of {path}; {remedy}")

@@ -9,6 +9,7 @@ from ml_collections import ConfigDict
 from jaxdec.config.defaults import default_config
 from jaxdec.config.settings import resolve_mesh
 from jaxdec.distributed import engine_table
+from jaxdec.errors import flag, setting
 
 
 def problem(config: ConfigDict, hosts: Collection[int]) -> str | None:
@@ -18,13 +19,15 @@ def problem(config: ConfigDict, hosts: Collection[int]) -> str | None:
     if not is_mesh or len(hosts) < 2 or size % mesh.devices_per_node == 0:
         return None
     fields = layout(config, sum(hosts) // size, size)
-    axes = [f"config.mesh.{x}={mesh.sizes[x]}" for x in ("data", "model") if mesh.sizes[x] > 1]
+    axes = [
+        f"{setting(f'mesh.{x}')}={mesh.sizes[x]}" for x in ("data", "model") if mesh.sizes[x] > 1
+    ]
     batch = "same" if fields["batch_size"] == config.batch_size else "nearest"
     return (
         f"a node of {' × '.join(axes)} devices spans hosts, so its whole gradient crosses the "
         f"network at every step; for whole nodes on {len(hosts)} hosts at the {batch} global batch"
         f"{', if the model then fits' * ('mesh.model' in fields)}, pass "
-        + " ".join(f"--config.{name}={value}" for name, value in fields.items())
+        + " ".join(f"{flag(setting(name))}={value}" for name, value in fields.items())
     )
 
 

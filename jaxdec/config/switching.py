@@ -10,7 +10,7 @@ from jaxdec import topology
 from jaxdec.algorithms import outer, table
 from jaxdec.algorithms.muon import LOCAL_MUON
 from jaxdec.config.defaults import USUAL_GRAPH
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, setting
 
 
 def keep_optimizer(config: ConfigDict, before: Mapping[str, Any], given: Collection[str]) -> None:
@@ -40,8 +40,8 @@ def keep_optimizer(config: ConfigDict, before: Mapping[str, Any], given: Collect
         return
     if (wanted := table.counterpart(name, now.to_dict())) is None:
         raise ConfigError(
-            f"config.algorithm.name='allreduce' does not offer the optimizer of {name}; choose one "
-            "with config.algorithm.optimizer, such as 'adamw' or 'momentum'"
+            f"{setting('algorithm.name')}='allreduce' does not offer the optimizer of {name}; "
+            f"choose one with {setting('algorithm.optimizer')}, such as 'adamw' or 'momentum'"
         )
     usual = table.counterpart("allreduce", now.to_dict()) or {}
     now.update({field: value for field, value in wanted.items() if value != usual[field]})

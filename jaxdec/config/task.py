@@ -20,7 +20,7 @@ from jaxdec.algorithms import table
 from jaxdec.config import own_imports, permissions, syntax, trust
 from jaxdec.data import Dataset, Examples, synthetic
 from jaxdec.data.sources import EachNode
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, setting
 
 # The value of `config.task.file` for a run of `fit`, whose task is not defined by a file.
 OBJECTS = "jaxdec.fit"
@@ -146,7 +146,7 @@ def read_source(config: ConfigDict) -> None:
         config.task.source = read(path)
     except OSError as error:
         raise ConfigError(
-            f"config.task.file={path}: {error.strerror}; use a file that defines task(config)"
+            f"{setting('task.file')}={path}: {error.strerror}; use a file that defines task(config)"
         ) from error
     trust_code(config)
 
@@ -190,7 +190,7 @@ def load(config: ConfigDict, watch: Callable[[ConfigDict], None] = lambda _: Non
     make = getattr(execute_stored(config), "task", None)
     if make is None:
         raise ConfigError(
-            f"config.task.file={path} defines no task; add def task(config): return "
+            f"{setting('task.file')}={path} defines no task; add def task(config): return "
             "jaxdec.Task(model=..., loss=..., train=..., test=...)"
         )
     watch(given := _as_written(config))

@@ -33,7 +33,7 @@ from jaxdec.data.indexed import check_partition
 from jaxdec.data.sources import UserData
 from jaxdec.distributed import engine_table, hosts, job_file
 from jaxdec.distributed.engine_table import Feature
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, setting
 from jaxdec.gossip import momentum, references
 from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.topology import pairs as graph
@@ -48,7 +48,6 @@ def _is_range(x: Any) -> bool:
 _Range = tuple[Callable[[Any], bool], str]  # A test of a value, and the valid values in words.
 _POSITIVE: _Range = (lambda x: x >= 1, "at least 1")
 _NOT_NEGATIVE: _Range = (lambda x: x >= 0, "0 or more")
-_ALLOW = "or set config.allow_unstable=True to run it anyway"
 _RANGES: dict[str, _Range] = {
     **dict.fromkeys(("nodes", "steps", "batch_size", "accumulate", "max_executables"), _POSITIVE),
     **dict.fromkeys(("log_every", "eval_every", "checkpoint_every"), _POSITIVE),
@@ -94,8 +93,8 @@ def check_data(config: ConfigDict, dataset: UserData) -> None:
     """
     if config.data.pack is not None:
         errors.warn(
-            f"config.data.pack={config.data.pack} only packs built-in datasets, and not the data "
-            "of your own task; set it to None"
+            f"{setting('data.pack')}={config.data.pack} only packs built-in datasets, and not the "
+            "data of your own task; set it to None"
         )
     check_partition(config.data.partition, dataset.train)
     if dataset.is_stream:
@@ -123,8 +122,8 @@ def check_axis_spans_nodes(settings: Settings) -> None:
     if settings.mesh.local != 1:
         raise ConfigError(
             "model or loss uses axis_name='node', but collectives over that axis do not reach all "
-            f"nodes with config.mesh.local={settings.mesh.local}; use axis_name=None, or "
-            "config.mesh.local=1"
+            f"nodes with {setting('mesh.local')}={settings.mesh.local}; use axis_name=None, or "
+            f"{setting('mesh.local')}=1"
         )
 
 
@@ -133,7 +132,7 @@ def _product(mesh: MeshSettings, axes: Sequence[str] = ("data", "model")) -> str
 
     A "data" axis of size 2 gives " × config.mesh.data=2". Axes of size 1 are left out.
     """
-    return "".join(f" × config.mesh.{a}={mesh.sizes[a]}" for a in axes if mesh.sizes[a] > 1)
+    return "".join(f" × {setting(f'mesh.{a}')}={mesh.sizes[a]}" for a in axes if mesh.sizes[a] > 1)
 
 
 def validate(
@@ -163,8 +162,8 @@ def validate(
     _check_fields(config)
     if config.topology.name == factories.FUNCTION and graphs is None:
         raise ConfigError(
-            f"config.topology.name={factories.FUNCTION!r} marks a run whose graphs came from a "
-            "function; pass that function to fit as topology, or choose a built-in topology"
+            f"{setting('topology.name')}={factories.FUNCTION!r} marks a run whose graphs came from "
+            "a function; pass that function to fit as topology, or choose a built-in topology"
         )
     settings = resolve(config, graphs, loss_weights)
     _check_masses(settings)
@@ -194,9 +193,9 @@ def _check_fields(config: ConfigDict) -> None:
     for field, (is_valid, valid) in _RANGES.items():
         value, is_optional = config[field], isinstance(FIELDS[field][0], type)
         if not (is_optional if value is None else is_valid(value)):
-            raise ConfigError(f"config.{field}={value} must be {valid}")
+            raise ConfigError(f"{setting(field)}={value} must be {valid}")
     for field, limit in _LIMITS.items():
-        limit.check(f"config.{field}", config[field])
+        limit.check(setting(field), config[field])
     is_builtin = config.task.file is None
     names = {
         **algorithms.NAMES,
@@ -217,35 +216,37 @@ def _check_fields(config: ConfigDict) -> None:
         check_choice(field, value, choices)
     if not 0 <= config.schedule.warmup_steps < config.steps:
         raise ConfigError(
-            f"config.schedule.warmup_steps={config.schedule.warmup_steps} must be in "
-            f"[0, config.steps) = [0, {config.steps})"
+            f"{setting('schedule.warmup_steps')}={config.schedule.warmup_steps} must be in "
+            f"[0, {setting('steps')}) = [0, {config.steps})"
         )
     if config.schedule.name == "inverse_sqrt" and config.schedule.warmup_steps == 0:
         raise ConfigError(
-            "config.schedule.name='inverse_sqrt' needs a warm-up; set "
-            "config.schedule.warmup_steps above 0"
+            f"{setting('schedule.name')}='inverse_sqrt' needs a warm-up; set "
+            f"{setting('schedule.warmup_steps')} above 0"
         )
     boundaries = tuple(config.schedule.boundaries)
     if bool(boundaries) != (config.schedule.name == "steps"):
-        remedy = "config.schedule.boundaries=()" if boundaries else "the steps at which to decay"
+        remedy = (
+            f"{setting('schedule.boundaries')}=()" if boundaries else "the steps at which to decay"
+        )
         raise ConfigError(
-            f"config.schedule.boundaries={boundaries} is invalid for "
-            f"config.schedule.name={config.schedule.name!r}; set {remedy}"
+            f"{setting('schedule.boundaries')}={boundaries} is invalid for "
+            f"{setting('schedule.name')}={config.schedule.name!r}; set {remedy}"
         )
     bounds = (config.schedule.warmup_steps, *boundaries, config.steps)
     if any(left >= right for left, right in itertools.pairwise(bounds)):
         raise ConfigError(
-            f"config.schedule.boundaries={boundaries} must be increasing and lie between "
-            f"config.schedule.warmup_steps={bounds[0]} and config.steps={config.steps}"
+            f"{setting('schedule.boundaries')}={boundaries} must be increasing and lie between "
+            f"{setting('schedule.warmup_steps')}={bounds[0]} and {setting('steps')}={config.steps}"
         )
     all_reduces = config.algorithm.name in factories.ALL_REDUCING
     if all_reduces and config.wire_dtype not in (None, "bfloat16", "int4"):
         raise ConfigError(
-            f"config.wire_dtype={config.wire_dtype!r} only applies to gossip, which algorithm "
-            "'allreduce' does not use; set it to 'bfloat16', 'int4' or None"
+            f"{setting('wire_dtype')}={config.wire_dtype!r} only applies to gossip, which "
+            "algorithm 'allreduce' does not use; set it to 'bfloat16', 'int4' or None"
         )
     if config.wire_compression:
-        what = "config.wire_compression=True"
+        what = f"{setting('wire_compression')}=True"
         engine_table.require(config.engine, Feature.WIRE_COMPRESSION, what, "set it to False")
 
 
@@ -253,21 +254,22 @@ def _check_mesh(config: ConfigDict, settings: Settings) -> None:
     """Checks the mesh against the topology and the batch size."""
     mesh, topology = settings.mesh, settings.topology
     if mesh.local > 1 and (topology.outer is None or topology.local != mesh.local):
-        others = ", and config.topology.lazy=False" if config.topology.lazy else ""
+        others = f", and {setting('topology.lazy')}=False" if config.topology.lazy else ""
         raise ConfigError(
-            f"config.mesh.local={mesh.local} needs a hierarchical topology with that many nodes "
-            f"per host, but got {topology.name}; set config.topology.name='hierarchical' or "
-            f"'alternating_exponential_ring', with config.topology.local={mesh.local}{others}"
+            f"{setting('mesh.local')}={mesh.local} needs a hierarchical topology with that many "
+            f"nodes per host, but got {topology.name}; set "
+            f"{setting('topology.name')}='hierarchical' or 'alternating_exponential_ring', with "
+            f"{setting('topology.local')}={mesh.local}{others}"
         )
     parts = config.nodes * config.accumulate * mesh.batch_shards
     if config.batch_size % parts:
-        over = f"config.nodes={config.nodes}"
-        over += f" × config.accumulate={config.accumulate}" if config.accumulate > 1 else ""
+        over = f"{setting('nodes')}={config.nodes}"
+        over += f" × {setting('accumulate')}={config.accumulate}" if config.accumulate > 1 else ""
         over += _product(mesh, mesh.batch_axes)
         nearest = max(1, round(config.batch_size / parts)) * parts
         raise ConfigError(
-            f"config.batch_size={config.batch_size} is not divisible by {over}; use a multiple, "
-            f"such as {nearest}"
+            f"{setting('batch_size')}={config.batch_size} is not divisible by {over}; use a "
+            f"multiple, such as {nearest}"
         )
 
 
@@ -278,7 +280,7 @@ def _check_devices(config: ConfigDict, settings: Settings, count: int, abstract:
     mesh = settings.mesh
     if settings.traits.has_workers and mesh.data > count:
         raise ConfigError(
-            f"config.mesh.data={mesh.data} needs {mesh.data} devices per worker, but found "
+            f"{setting('mesh.data')}={mesh.data} needs {mesh.data} devices per worker, but found "
             f"{count}; set it to {count} or fewer, or on CPU set JAX_NUM_CPU_DEVICES={mesh.data}"
         )
     needed = mesh.devices
@@ -287,11 +289,12 @@ def _check_devices(config: ConfigDict, settings: Settings, count: int, abstract:
         config.lift == "auto" and settings.traits.is_one_program and each and not abstract
     )
     if asks_for_mesh and needed > count:
-        whole = " with config.mesh.data=1 and config.mesh.model=1" if each else ""
+        whole = f" with {setting('mesh.data')}=1 and {setting('mesh.model')}=1" if each else ""
         raise ConfigError(
-            f"config.lift={config.lift!r} needs {needed} devices for "
-            f"config.nodes={config.nodes}{each}, but found {count}; set config.lift='simulate', "
-            f"use a multiple of {count} nodes{whole}, or on CPU set JAX_NUM_CPU_DEVICES={needed}"
+            f"{setting('lift')}={config.lift!r} needs {needed} devices for "
+            f"{setting('nodes')}={config.nodes}{each}, but found {count}; set "
+            f"{setting('lift')}='simulate', use a multiple of {count} nodes{whole}, or on CPU set "
+            f"JAX_NUM_CPU_DEVICES={needed}"
         )
 
 
@@ -303,21 +306,21 @@ def _check_coarse_formats(settings: Settings) -> None:
         is_flat = settings.topology.outer is None and not settings.has_masses
         if not (is_flat and settings.outer.name == "diloco"):
             raise ConfigError(
-                f"config.wire_dtype={settings.wire_dtype!r} is too coarse for the models that "
-                "local steps exchange; use 'int8', or send updates, with outer.name='diloco' and "
-                "topology.name='complete', and without participation or weight_nodes"
+                f"{setting('wire_dtype')}={settings.wire_dtype!r} is too coarse for the models "
+                "that local steps exchange; use 'int8', or send updates, with outer.name='diloco' "
+                "and topology.name='complete', and without participation or weight_nodes"
             )
 
 
 def check_references(settings: Settings) -> None:
     """Raises a `ConfigError` unless the run can gossip in 2 or 4 bits at every step."""
-    named = f"config.wire_dtype={settings.wire_dtype!r}"
+    named = f"{setting('wire_dtype')}={settings.wire_dtype!r}"
     engine_table.require(settings.engine, Feature.FEW_BITS, named, "use 'int8'")
     algorithm, usable = settings.algorithm, algorithms.having(has_references=True)
     if not (algorithm.is_custom or algorithm.is_method or algorithm.name in usable):
         raise ConfigError(
-            f"{named} is too coarse for config.algorithm.name={algorithm.name!r}; use 'int8', an "
-            f"optax transform, or one of {', '.join(usable)}"
+            f"{named} is too coarse for {setting('algorithm.name')}={algorithm.name!r}; use "
+            f"'int8', an optax transform, or one of {', '.join(usable)}"
         )
     for conflicts, what in _conflicts_of_buffers(settings):
         if conflicts:
@@ -331,7 +334,7 @@ def check_gossip_momentum(settings: Settings) -> None:
     if settings.gossip_momentum is None:
         return
     config, algorithm = settings.config, settings.algorithm
-    named, remedy = f"config.gossip_momentum={config.gossip_momentum}", "set it to None"
+    named, remedy = f"{setting('gossip_momentum')}={config.gossip_momentum}", "set it to None"
     engine_table.require(settings.engine, Feature.GOSSIP_MOMENTUM, named, remedy)
     if algorithm.is_method:
         raise ConfigError(
@@ -340,8 +343,8 @@ def check_gossip_momentum(settings: Settings) -> None:
         )
     if algorithm.name not in ("decentralized_adamw", factories.DECENTRALIZED):
         raise ConfigError(
-            f"{named} does not apply to config.algorithm.name={algorithm.name!r}; {remedy}, or "
-            "gossip with decentralized_adamw or an optax transform"
+            f"{named} does not apply to {setting('algorithm.name')}={algorithm.name!r}; {remedy}, "
+            "or gossip with decentralized_adamw or an optax transform"
         )
     for conflicts, what in (
         (algorithm.order == "atc", "order='atc'"),
@@ -373,7 +376,7 @@ def _check_masses(settings: Settings) -> None:
         return
     has_absent, sync = settings.participation < 1, settings.sync
     field, default = ("participation", 1.0) if has_absent else ("weight_nodes", "equal")
-    named, remedy = f"config.{field}={getattr(settings, field)!r}", f"set it to {default!r}"
+    named, remedy = f"{setting(field)}={getattr(settings, field)!r}", f"set it to {default!r}"
     engine_table.require(settings.engine, Feature.NODE_MASSES, named, remedy)
     name = (settings.outer if sync else settings.algorithm).name
     row = (algorithms.TABLE | algorithms.outer.TABLE).get(name)
@@ -381,7 +384,7 @@ def _check_masses(settings: Settings) -> None:
     is_unbalanced = settings.topology.column_stochastic and not may_push
     is_late = sync is not None and (sync.delay > 0 or sync.fragments > 1)
     for conflicts, what, other in (
-        (settings.mesh.local > 1, "hierarchical gossip", "config.mesh.local=1"),
+        (settings.mesh.local > 1, "hierarchical gossip", f"{setting('mesh.local')}=1"),
         (is_unbalanced, settings.topology.name, "a doubly stochastic graph"),
         (row and (row.compresses or row.needs_tree), repr(name), "another algorithm"),
         (
@@ -398,11 +401,11 @@ def _check_masses(settings: Settings) -> None:
 def _check_scored_nodes(config: ConfigDict) -> None:
     if (chosen := config.scored_nodes) is None:
         return
-    named, is_list = f"config.scored_nodes={chosen!r}", isinstance(chosen, tuple | list)
+    named, is_list = f"{setting('scored_nodes')}={chosen!r}", isinstance(chosen, tuple | list)
     if not (is_list and chosen and all(type(i) is int and 0 <= i < config.nodes for i in chosen)):
         raise ConfigError(f"{named} must be a tuple of nodes from 0 to {config.nodes - 1}, or None")
     if config.elastic:
-        raise ConfigError(f"{named} needs a fixed set of nodes; set config.elastic=False")
+        raise ConfigError(f"{named} needs a fixed set of nodes; set {setting('elastic')}=False")
 
 
 def _check_options(settings: Settings) -> None:
@@ -419,48 +422,49 @@ def _check_local_steps(config: ConfigDict, settings: Settings) -> None:
         for field, default in shared_defaults().outer.items():
             if outer[field] != default:
                 raise ConfigError(
-                    f"config.outer.{field}={outer[field]!r} only applies to local steps; set "
-                    "config.local_steps to the number of steps that each node takes between model "
-                    "exchanges"
+                    f"{setting(f'outer.{field}')}={outer[field]!r} only applies to local steps; "
+                    f"set {setting('local_steps')} to the number of steps that each node takes "
+                    "between model exchanges"
                 )
         return
-    named = f"config.local_steps={config.local_steps}"
+    named = f"{setting('local_steps')}={config.local_steps}"
     is_local = settings.algorithm.name in (*algorithms.LOCAL, factories.DECENTRALIZED)
     if not (is_local or settings.algorithm.is_method):
         raise ConfigError(
             f"{named} needs an inner optimizer that works without communication to take the local "
-            f"steps, but config.algorithm.name={settings.algorithm.name!r} communicates; use a "
-            f"plain optax transform, or one of {', '.join(algorithms.LOCAL)}"
+            f"steps, but {setting('algorithm.name')}={settings.algorithm.name!r} communicates; use "
+            f"a plain optax transform, or one of {', '.join(algorithms.LOCAL)}"
         )
     if settings.scaled is not None:
         raise ConfigError(
-            f"config.algorithm.scale_to_nodes=True is for gossip at every step, but {named}; set "
-            "one of them to None"
+            f"{setting('algorithm.scale_to_nodes')}=True is for gossip at every step, but {named}; "
+            "set one of them to None"
         )
     is_weighted = outer.name in ("diloco", "sparseloco")
     if outer.weights not in (None, *(("work", "equal", "examples") if is_weighted else ())):
         raise ConfigError(
-            f"config.outer.weights={outer.weights!r} with config.outer.name={outer.name!r} is not "
-            "supported; it can be 'work', 'equal' or 'examples' with 'diloco' or 'sparseloco', and "
-            "else None"
+            f"{setting('outer.weights')}={outer.weights!r} with "
+            f"{setting('outer.name')}={outer.name!r} is not supported; it can be 'work', 'equal' "
+            "or 'examples' with 'diloco' or 'sparseloco', and else None"
         )
     if outer.weights == "examples" and config.engine != "peers":
         raise ConfigError(
-            f"config.outer.weights='examples' needs config.engine='peers', not {config.engine!r}; "
-            "set it to None, with which nodes count equally"
+            f"{setting('outer.weights')}='examples' needs {setting('engine')}='peers', not "
+            f"{config.engine!r}; set it to None, with which nodes count equally"
         )
     if (outer.join_warmup_steps or 0) < 0:
         raise ConfigError(
-            f"config.outer.join_warmup_steps={outer.join_warmup_steps} must be 0 or more, or None"
+            f"{setting('outer.join_warmup_steps')}={outer.join_warmup_steps} must be 0 or more, or "
+            "None"
         )
     if outer.checkpoint_minutes is not None and not 0 < outer.checkpoint_minutes < float("inf"):
         raise ConfigError(
-            f"config.outer.checkpoint_minutes={outer.checkpoint_minutes} must be positive and "
-            "finite, or None"
+            f"{setting('outer.checkpoint_minutes')}={outer.checkpoint_minutes} must be positive "
+            "and finite, or None"
         )
     if not 0 <= (outer.learning_rate or 0) < float("inf"):
         raise ConfigError(
-            f"config.outer.learning_rate={outer.learning_rate} must be 0 or more, and finite"
+            f"{setting('outer.learning_rate')}={outer.learning_rate} must be 0 or more, and finite"
         )
     if config.task.file is None or outer.name not in factories.CUSTOM_ALGORITHMS:
         settings.outer.make(communication.make_gossip(settings))
@@ -476,7 +480,7 @@ def _check_unbalanced_graph(settings: Settings) -> None:
     algorithm, topology = settings.algorithm, settings.topology
     if not (topology.column_stochastic and algorithm.gossips):
         return
-    named = f"config.topology={topology.name} is only column-stochastic"
+    named = f"{setting('topology')}={topology.name} is only column-stochastic"
     is_supported = algorithm.name in algorithms.having(push_sum=True)
     is_supported |= algorithm.is_method or settings.chooses_push_sum
     is_supported &= Feature.COLUMN_STOCHASTIC in settings.traits.features
@@ -484,7 +488,7 @@ def _check_unbalanced_graph(settings: Settings) -> None:
         raise ConfigError(
             f"{named}, so plain gossip would not converge to the mean; use a doubly stochastic "
             "graph, or push-sum, which needs an optax optimizer or the algorithm 'sgp', "
-            "config.engine='spmd' and no local steps"
+            f"{setting('engine')}='spmd' and no local steps"
         )
     if not settings.chooses_push_sum:
         return
@@ -496,7 +500,7 @@ def _check_unbalanced_graph(settings: Settings) -> None:
         if value != allowed:
             raise ConfigError(
                 f"{named}, so the optimizer runs under push_sum, which does not support "
-                f"config.{field}={value!r}; set it to None, or use a doubly stochastic graph"
+                f"{setting(field)}={value!r}; set it to None, or use a doubly stochastic graph"
             )
 
 
@@ -505,12 +509,12 @@ def _check_executables(settings: Settings, shapes: int, limit: int) -> None:
     # An elastic run must not stop because its graph has more rounds on other hosts.
     if rounds * shapes > limit and not settings.elastic:
         batches = f", times {shapes} batch shapes" if shapes > 1 else ""
-        simulate = "set config.lift='simulate', " if settings.lift == "mesh" else ""
+        simulate = f"set {setting('lift')}='simulate', " if settings.lift == "mesh" else ""
         raise ConfigError(
             f"{settings.topology.name} has {rounds} distinct mixing matrices{batches}, which needs "
-            f"more compiled steps than config.max_executables={limit} (the training step is "
+            f"more compiled steps than {setting('max_executables')}={limit} (the training step is "
             f"compiled once per matrix and batch shape); {simulate}use a topology with a "
-            f"shorter period, or set config.max_executables={rounds * shapes}"
+            f"shorter period, or set {setting('max_executables')}={rounds * shapes}"
         )
     if settings.sync and (count := len(set(settings.phases)) * shapes) > limit:
         errors.warn(
@@ -524,7 +528,7 @@ def check_choice(field: str, value: Any, choices: Collection[str]) -> None:
     """Raises a `ConfigError` with a suggestion if `value` is not one of `choices`."""
     if value not in choices:
         raise ConfigError(
-            f"config.{field}={value!r} is unknown; {errors.suggestion(value, choices)}"
+            f"{setting(field)}={value!r} is unknown; {errors.suggestion(value, choices)}"
         )
 
 
@@ -533,8 +537,8 @@ def check_spmd(config: ConfigDict, settings: Settings) -> None:
     del config
     if settings.lift == "simulate" and jax.process_count() > 1:
         raise ConfigError(
-            "config.lift='simulate' needs a single process, but this job has "
-            f"{jax.process_count()}; set config.lift='mesh', or start one process"
+            f"{setting('lift')}='simulate' needs a single process, but this job has "
+            f"{jax.process_count()}; set {setting('lift')}='mesh', or start one process"
         )
     topology = (settings.mesh.local > 1 and settings.topology.outer) or settings.topology
     permuted = [topology.rounds[t] for t in topology.distinct_phases if not topology.is_mean(t)]
@@ -550,13 +554,14 @@ def check_asynchronous(config: ConfigDict, settings: Settings) -> None:
         graph.pairs(settings.topology)
     if not config.asynchronous.slow_factor >= 1:
         raise ConfigError(
-            f"config.asynchronous.slow_factor={config.asynchronous.slow_factor} must be 1 or more"
+            f"{setting('asynchronous.slow_factor')}={config.asynchronous.slow_factor} must be 1 or "
+            "more"
         )
 
 
 def check_peers(config: ConfigDict, settings: Settings) -> None:
     """Raises a `ConfigError` unless the nodes can join and leave between rounds."""
-    named = f"config.engine={settings.engine!r}"
+    named = f"{setting('engine')}={settings.engine!r}"
     if jax.process_count() > 1:
         raise ConfigError(
             f"{named} needs independent processes, but jax.distributed connects "
@@ -565,13 +570,13 @@ def check_peers(config: ConfigDict, settings: Settings) -> None:
         )
     if settings.sync is None:
         raise ConfigError(
-            f"{named} exchanges models in rounds; set config.local_steps to the steps in a round, "
-            "such as 30, or to 'auto'"
+            f"{named} exchanges models in rounds; set {setting('local_steps')} to the steps in a "
+            "round, such as 30, or to 'auto'"
         )
     if config.outer.name not in ("nesterov", "local_sgd", "diloco", "sparseloco"):
         raise ConfigError(
-            f"config.outer.name={config.outer.name!r} is not supported by {named}, whose members "
-            "change; use 'nesterov', 'local_sgd', 'diloco' or 'sparseloco'"
+            f"{setting('outer.name')}={config.outer.name!r} is not supported by {named}, whose "
+            "members change; use 'nesterov', 'local_sgd', 'diloco' or 'sparseloco'"
         )
     if config.outer.name in ("diloco", "sparseloco"):  # They check that the graph is complete.
         return
@@ -579,9 +584,9 @@ def check_peers(config: ConfigDict, settings: Settings) -> None:
     for field, value in settings.config.topology.items():
         if value != default.get(field):
             raise ConfigError(
-                f"config.topology.{field}={value!r:.40} is not supported by {named}, which draws a "
-                f"new ring of its live peers in each round; use the default {default.name!r}, "
-                "which also has one partner per round"
+                f"{setting(f'topology.{field}')}={value!r:.40} is not supported by {named}, which "
+                "draws a new ring of its live peers in each round; use the default "
+                f"{default.name!r}, which also has one partner per round"
             )
 
 
@@ -591,28 +596,30 @@ def check_host(config: ConfigDict, settings: Settings) -> None:
     field = "algorithm" if settings.sync is None else "outer"
     if config.elastic and config[field].name in algorithms.having(depends_on_members=True):
         raise ConfigError(
-            f"config.elastic=True cannot continue config.{field}.name={config[field].name!r} runs "
-            "after a worker dies, because this algorithm's state holds sums that include the dead "
-            "worker; use another algorithm, or set config.elastic=False"
+            f"{setting('elastic')}=True cannot continue "
+            f"{setting(f'{field}.name')}={config[field].name!r} runs after a worker dies, because "
+            "this algorithm's state holds sums that include the dead worker; use another "
+            f"algorithm, or set {setting('elastic')}=False"
         )
     if not settings.wire_compression:
         return
     if not settings.algorithm.gossips:
         raise ConfigError(
-            "config.wire_compression=True only applies to gossip, which algorithm "
+            f"{setting('wire_compression')}=True only applies to gossip, which algorithm "
             "'allreduce' does not use; set it to False"
         )
     if not settings.is_bucketed:
         raise ConfigError(
-            "config.wire_compression=True needs one device per node, no local steps, and an "
+            f"{setting('wire_compression')}=True needs one device per node, no local steps, and an "
             "algorithm that gossips during the gradient computation "
             f"({', '.join(factories.OVERLAPPING)}, with order='awc', adapt while communicating); "
-            "if your run cannot meet these conditions, use config.wire_dtype to reduce traffic"
+            f"if your run cannot meet these conditions, use {setting('wire_dtype')} to reduce "
+            "traffic"
         )
     if importlib.util.find_spec("blosc2") is None:
         raise ConfigError(
-            "config.wire_compression=True needs blosc2: pip install 'jaxdec[async]', or set "
-            "config.wire_compression=False"
+            f"{setting('wire_compression')}=True needs blosc2: pip install 'jaxdec[async]', or set "
+            f"{setting('wire_compression')}=False"
         )
 
 
@@ -627,10 +634,12 @@ _ENGINE_CHECKS = {
 def _check_features(config: ConfigDict, settings: Settings) -> None:
     require, name = functools.partial(engine_table.require, settings.engine), config.algorithm.name
     if settings.sync is not None:
-        require(Feature.LOCAL_STEPS, f"config.local_steps={config.local_steps}", "set it to None")
+        require(
+            Feature.LOCAL_STEPS, f"{setting('local_steps')}={config.local_steps}", "set it to None"
+        )
     elif name not in (*algorithms.LOCAL, factories.DECENTRALIZED):
         remedy = f"use one of {', '.join(algorithms.LOCAL)}"
-        require(Feature.ANY_ALGORITHM, f"config.algorithm.name={name!r}", remedy)
+        require(Feature.ANY_ALGORITHM, f"{setting('algorithm.name')}={name!r}", remedy)
     for field, value, unused, feature in (
         ("algorithm.order", config.algorithm.order, None, Feature.ANY_ALGORITHM),
         ("algorithm.delayed", settings.algorithm.delayed, False, Feature.DELAYED),
@@ -641,15 +650,15 @@ def _check_features(config: ConfigDict, settings: Settings) -> None:
         ("mesh.model", settings.mesh.model, 1, Feature.SHARDED_MODEL),
     ):
         if value != unused:
-            require(feature, f"config.{field}={value!r}", f"set it to {unused}")
+            require(feature, f"{setting(field)}={value!r}", f"set it to {unused}")
 
 
 def _check_mpi(settings: Settings) -> None:
     if jax.process_count() > 1:
         raise ConfigError(
-            f"config.engine={settings.engine!r} needs MPI, but this job has {jax.process_count()} "
-            "processes connected by jax.distributed; start it with mpirun, or set "
-            "config.engine='spmd'"
+            f"{setting('engine')}={settings.engine!r} needs MPI, but this job has "
+            f"{jax.process_count()} processes connected by jax.distributed; start it with mpirun, "
+            f"or set {setting('engine')}='spmd'"
         )
 
 
@@ -669,20 +678,20 @@ def _check_processes(settings: Settings, abstract: bool) -> None:
     if platform != "tpu" and (spans := spanning.problem(settings.config, sizes.values())):
         if mesh.devices != jax.device_count():
             raise ConfigError(
-                f"config.nodes={settings.nodes} needs {mesh.devices} devices, but the job has "
-                f"{jax.device_count()}, and {spans}"
+                f"{setting('nodes')}={settings.nodes} needs {mesh.devices} devices, but the job "
+                f"has {jax.device_count()}, and {spans}"
             )
         if platform == "gpu" and jax.process_index() == 0 and not abstract:
             errors.warn(spans)
     if each[0] % devices and devices % each[0]:
         raise ConfigError(
             f"each node uses {devices} devices ({_product(mesh)[3:]}), but a process has "
-            f"{each[0]}; change config.mesh so that the devices per node are a divisor or a "
+            f"{each[0]}; change {setting('mesh')} so that the devices per node are a divisor or a "
             f"multiple of {each[0]}"
         )
     if mesh.devices != jax.device_count():
         raise ConfigError(
-            f"config.nodes={settings.nodes} with {devices} devices per node does not match "
+            f"{setting('nodes')}={settings.nodes} with {devices} devices per node does not match "
             f"{len(each)} processes with {each[0]} devices each; {_remedy(settings, each[0])}"
         )
 
@@ -692,9 +701,12 @@ def _remedy(settings: Settings, per_process: int) -> str:
     mesh, count = settings.mesh, jax.device_count()
     data, rest = divmod(count, settings.nodes * mesh.model)
     if mesh.devices_per_node > per_process and data and not rest:
-        return f"set config.mesh.data={data}"
+        return f"set {setting('mesh.data')}={data}"
     nodes = f"{count // mesh.devices_per_node}{' or a multiple' * (mesh.devices_per_node == 1)}"
-    return f"set config.nodes={nodes} for a new run, or config.elastic=True, which also resumes one"
+    return (
+        f"set {setting('nodes')}={nodes} for a new run, or {setting('elastic')}=True, which also "
+        "resumes one"
+    )
 
 
 def _check_stability(config: ConfigDict, settings: Settings) -> None:
@@ -703,7 +715,10 @@ def _check_stability(config: ConfigDict, settings: Settings) -> None:
         return
     problems = _outer_rate_problem(settings), _graph_problem(config, settings)
     if any(problems):
-        raise ConfigError(f"config: {'; and '.join(filter(None, problems))}; {_ALLOW}")
+        raise ConfigError(
+            f"config: {'; and '.join(filter(None, problems))}; or set "
+            f"{setting('allow_unstable')}=True to run it anyway"
+        )
 
 
 def _graph_problem(config: ConfigDict, settings: Settings) -> str | None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from jaxdec import storage
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, spelled
 
 WEIGHTS, INDEX = "model.safetensors", "model.safetensors.index.json"
 ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
@@ -92,8 +92,8 @@ class Repository:
         if not (is_inside and self._fetch(filename)):
             or_offline = "" if self.is_local else ", or the Hub cannot be reached"
             raise ConfigError(
-                f"pretrained={self.name!r} has no {filename}{or_offline}; it needs all its "
-                "weights as safetensors, which transformers' save_pretrained writes"
+                f"{spelled('pretrained')}={self.name!r} has no {filename}{or_offline}; it needs "
+                "all its weights as safetensors, which transformers' save_pretrained writes"
             )
         return self.folder / filename
 
@@ -133,15 +133,16 @@ def resolve(
     name = os.fspath(name)
     if missing := [each for each in _PACKAGES if importlib.util.find_spec(each) is None]:
         raise ConfigError(
-            f"pretrained={name!r} needs {missing[0]}; run pip install 'jaxdec[huggingface]'"
+            f"{spelled('pretrained')}={name!r} needs {missing[0]}; run pip install "
+            "'jaxdec[huggingface]'"
         )
     own_revision, _, base_revision = (revision or "").partition("+")
     found = _find(name, own_revision or None)
     if found.file(ADAPTER_CONFIG) is None:
         if base is not None:
             raise ConfigError(
-                f"base={os.fspath(base)!r} needs an adapter, but pretrained={name!r} has no "
-                f"{ADAPTER_CONFIG}; leave out base"
+                f"base={os.fspath(base)!r} needs an adapter, but {spelled('pretrained')}={name!r} "
+                f"has no {ADAPTER_CONFIG}; leave out base"
             )
         return found
     adapter = found.json(ADAPTER_CONFIG)
@@ -157,13 +158,13 @@ def resolve(
         model = _find(base_name, base_revision or None)
     except ConfigError as error:
         raise ConfigError(
-            f"pretrained={name!r} is an adapter, {named}={base_name!r}, but {error}; or set "
-            "model.base to another base model"
+            f"{spelled('pretrained')}={name!r} is an adapter, {named}={base_name!r}, but {error}; "
+            "or set model.base to another base model"
         ) from error
     if model.json("config.json").get("quantization_config"):
         raise ConfigError(
-            f"pretrained={name!r} is an adapter, {named}={base_name!r}, which is quantized; set "
-            "model.base to its unquantized version, and model.quantize='nf4'"
+            f"{spelled('pretrained')}={name!r} is an adapter, {named}={base_name!r}, which is "
+            "quantized; set model.base to its unquantized version, and model.quantize='nf4'"
         )
     return dataclasses.replace(found, revision=f"{found.revision}+{model.revision}", base=model)
 
@@ -188,8 +189,8 @@ def _find(name: str, revision: str | None) -> Repository:
 def _local(folder: pathlib.Path, revision: str | None) -> Repository:
     if not any((folder / each).is_file() for each in ("config.json", ADAPTER_CONFIG)):
         raise ConfigError(
-            f"pretrained={str(folder)!r} is not a folder with a config.json; it must hold a whole "
-            "model or a PEFT adapter, as save_pretrained writes it"
+            f"{spelled('pretrained')}={str(folder)!r} is not a folder with a config.json; it must "
+            "hold a whole model or a PEFT adapter, as save_pretrained writes it"
         )
     paths = [folder / each for each in ("config.json", *TOKENIZER_FILES)]
     paths += (weights := sorted(folder.glob("*.safetensors")))
@@ -200,7 +201,7 @@ def _local(folder: pathlib.Path, revision: str | None) -> Repository:
     found = hashlib.sha256(digests.encode()).hexdigest()[:16]
     if revision not in (None, found):
         raise ConfigError(
-            f"the files in pretrained={str(folder)!r} have the digest {found}, not "
+            f"the files in {spelled('pretrained')}={str(folder)!r} have the digest {found}, not "
             f"revision={revision!r}; put back the model that the run began with"
         )
     return Repository(str(folder), found, folder)
@@ -216,12 +217,14 @@ def _downloading(name: str, what: str) -> Iterator[Any]:
         yield huggingface_hub
     except huggingface_hub.errors.GatedRepoError as error:
         raise ConfigError(
-            f"pretrained={name!r} is gated; ask for access at https://huggingface.co/{name}, and "
-            "when it is granted, run `hf auth login` or set HF_TOKEN to a token of that account"
+            f"{spelled('pretrained')}={name!r} is gated; ask for access at "
+            f"https://huggingface.co/{name}, and when it is granted, run `hf auth login` or set "
+            "HF_TOKEN to a token of that account"
         ) from error
     except Exception as error:  # The client passes on the errors of its HTTP library.
         reason = str(error).strip().partition("\n")[0]
         raise ConfigError(
-            f"pretrained={name!r} is not a folder, and {what} cannot be downloaded ({reason}); "
-            "check the name and the network, and run `hf auth login` if the model is private"
+            f"{spelled('pretrained')}={name!r} is not a folder, and {what} cannot be downloaded "
+            f"({reason}); check the name and the network, and run `hf auth login` if the model is "
+            "private"
         ) from error

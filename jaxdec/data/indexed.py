@@ -23,7 +23,7 @@ from jaxdec.data.normalize import (
     leading_sizes,
     named_arrays,
 )
-from jaxdec.errors import ConfigError, warn
+from jaxdec.errors import ConfigError, setting, warn
 
 with epy.lazy_imports():
     from jaxdec.data import grain_pipelines
@@ -311,8 +311,8 @@ def with_validation(train: Any, share: float) -> tuple[Any, Any]:
     """Divides a result of `examples` into training examples and the last `share` of them."""
     if train is None:
         raise ConfigError(
-            f"config.data.validation_split={share} cannot divide train, which is an iterator; "
-            "pass arrays or an indexable dataset"
+            f"{setting('data.validation_split')}={share} cannot divide train, which is an "
+            "iterator; pass arrays or an indexable dataset"
         )
     if isinstance(train, ArraySource | Indexed):
         first = last_share(len(train), share)
@@ -327,7 +327,7 @@ def check_partition(name: str, train: Any) -> None:
         return
     if train is None:
         raise ConfigError(
-            f"config.data.partition={name!r} cannot split train, which is an iterator or is "
+            f"{setting('data.partition')}={name!r} cannot split train, which is an iterator or is "
             "already split over the nodes; use 'iid', or pass the arrays of all examples"
         )
     # A split of a built-in dataset always knows its groups.
@@ -337,7 +337,7 @@ def check_partition(name: str, train: Any) -> None:
         labels.as_integers(train.labels, len(train))
     except ValueError as error:
         raise ConfigError(
-            f"config.data.partition={name!r} needs class labels, but {error}; pass a dict of "
+            f"{setting('data.partition')}={name!r} needs class labels, but {error}; pass a dict of "
             "arrays whose 'label' has one whole number or string per example, or split the data "
             "yourself with train=jaxdec.each_node(load)"
         ) from None

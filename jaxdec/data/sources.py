@@ -30,7 +30,7 @@ from jaxdec.data.indexed import (
 from jaxdec.data.normalize import Normalizer, format_shapes, is_table, leading_sizes
 from jaxdec.data.shards import Shards
 from jaxdec.data.streams import Stream, StreamBatches
-from jaxdec.errors import ConfigError, warn
+from jaxdec.errors import ConfigError, setting, warn
 
 # A test iterator without a length that yields more than this is taken to be endless.
 MAX_TEST_BATCHES, MAX_TEST_BYTES = 100_000, 2**32
@@ -457,8 +457,9 @@ def sizes(
     own = [dataset.source_of(node, batch_size) for node in nodes]
     if any(isinstance(each, Stream) for each in own):
         raise ConfigError(
-            "config.weight_nodes='examples' counts each node's examples, but train is an iterator; "
-            "pass arrays or an indexable dataset, or set config.weight_nodes='equal'"
+            f"{setting('weight_nodes')}='examples' counts each node's examples, but train is an "
+            "iterator; pass arrays or an indexable dataset, or set "
+            f"{setting('weight_nodes')}='equal'"
         )
     return list(map(len, own))
 
@@ -506,7 +507,7 @@ def _read_test(
         if not is_bounded and (len(batches) > MAX_TEST_BATCHES or size > MAX_TEST_BYTES):
             raise ConfigError(
                 f"{name} has not ended after {count:,} examples, and may be endless; set "
-                "config.eval_examples to the number of examples to evaluate on"
+                f"{setting('eval_examples')} to the number of examples to evaluate on"
             )
     if not batches:
         normalizer.note(

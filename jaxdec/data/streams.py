@@ -22,6 +22,17 @@ MANY_SHAPES = 16  # distinct batch shapes, above which the user is told about co
 class StreamEndedError(ConfigError):
     """An iterator has fewer batches than the run needs."""
 
+    ending: str  # Which iterator ended, and when.
+
+
+def ended_early(ending: str, steps: int, possible: int) -> StreamEndedError:
+    """Returns the error for an iterator that lasts for only `possible` of the run's `steps`."""
+    error = StreamEndedError(
+        f"{ending}, but steps={steps}; set steps={possible}, or use a source that repeats"
+    )
+    error.ending = ending
+    return error
+
 
 class Stream:
     """A sequential source of batches. All have the same keys, but array shapes may differ.
@@ -105,10 +116,7 @@ class Stream:
             first = self.first  # It must be read before the others.
             batch = self._next(step) if step else first
             if batch is None:
-                raise StreamEndedError(
-                    f"{self._name} ended after {step} batches, but steps={steps}; set "
-                    f"steps={step}, or use a source that repeats"
-                )
+                raise ended_early(f"{self._name} ended after {step} batches", steps, step)
             structures = {jax.tree.structure(batch), jax.tree.structure(first)}
             if (
                 len(structures) > 1

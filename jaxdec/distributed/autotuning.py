@@ -11,6 +11,7 @@ from typing import Any
 import jax
 
 from jaxdec.distributed import gpus
+from jaxdec.errors import setting
 from jaxdec.xla import flags
 from jaxdec.xla.calls import cache
 
@@ -62,5 +63,6 @@ def kinds_warning() -> str | None:
         return None
     return (
         f"this job mixes {' and '.join(kinds)}, so every step must fit the smallest, and equal "
-        "shares wait for the slowest; config.node_microbatches='measured' gives each its own share"
+        f"shares wait for the slowest; {setting('node_microbatches')}='measured' gives each its "
+        "own share"
     )

@@ -4,6 +4,7 @@ import enum
 from typing import NamedTuple
 
 from jaxdec import errors
+from jaxdec.errors import setting
 
 
 class Feature(enum.Enum):
@@ -130,6 +131,6 @@ def require(name: str, feature: Feature, what: str, remedy: str) -> None:
     if feature not in row(name).features:
         others = " or ".join(repr(other) for other in TABLE if feature in TABLE[other].features)
         raise errors.ConfigError(
-            f"{what} is not supported by config.engine={name!r}; {remedy}, or use "
-            f"config.engine={others}"
+            f"{what} is not supported by {setting('engine')}={name!r}; {remedy}, or use "
+            f"{setting('engine')}={others}"
         )

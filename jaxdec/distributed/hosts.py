@@ -26,7 +26,14 @@ from jaxdec.distributed.control_sockets import (
 )
 from jaxdec.distributed.launchers import LAUNCHED, LOOPBACK, Job, listening_address
 from jaxdec.distributed.watchdog import MainThread
-from jaxdec.errors import EXIT_CODES, HostsError, TrainingInterruptedError, exit_code, print_warning
+from jaxdec.errors import (
+    EXIT_CODES,
+    HostsError,
+    TrainingInterruptedError,
+    exit_code,
+    print_warning,
+    setting,
+)
 from jaxdec.xla import flags, internals
 from jaxdec.xla.calls import cache
 
@@ -80,7 +87,7 @@ def _connected(job: Job, timeout: float, watchdog_seconds: float) -> Iterator[No
     assert job.processes is not None
     assert job.process is not None
     if not watchdog_seconds > 0:
-        raise HostsError(f"config.watchdog_seconds={watchdog_seconds} must be above 0")
+        raise HostsError(f"{setting('watchdog_seconds')}={watchdog_seconds} must be above 0")
     job_file.tell(connected=False)
     peers, service = rendezvous(
         job.coordinator, job.processes, job.process, timeout, job.token, job.service_port

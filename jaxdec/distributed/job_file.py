@@ -8,7 +8,7 @@ import json
 import os
 from typing import Any
 
-from jaxdec.errors import ConfigError, print_error
+from jaxdec.errors import ConfigError, print_error, setting
 
 # The job file sets this to "once". With MIN_HOSTS, it is one of the two values below.
 VARIABLE = "JAXDEC_JOB_FILE"
@@ -40,8 +40,8 @@ def check_hosts(*, elastic: bool) -> None:
     tell(elastic=elastic)
     if not elastic and os.environ.get(VARIABLE) == SOME_HOSTS:
         raise ConfigError(
-            "config.elastic=False, so the run waits for all of its hosts; set config.elastic=True "
-            "to train on those that answer"
+            f"{setting('elastic')}=False, so the run waits for all of its hosts; set "
+            f"{setting('elastic')}=True to train on those that answer"
         )
 
 

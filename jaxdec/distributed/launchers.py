@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from jaxdec.distributed import engine_table
-from jaxdec.errors import HostsError
+from jaxdec.errors import HostsError, setting
 from jaxdec.xla import platforms
 
 # Variables of Open MPI, Slurm and Kubernetes.
@@ -226,11 +226,11 @@ def check_mpirun(given: Job, environment: Mapping[str, str], engine: str) -> Non
     job = None if SIZE in environment else find(given, environment)
     if job is not None:
         raise HostsError(
-            f"config.engine={engine!r} needs mpirun, but another launcher started these "
+            f"{setting('engine')}={engine!r} needs mpirun, but another launcher started these "
             f"{job.processes} processes; use Open MPI's mpirun --with-ft ulfm --bind-to none -n "
             f"{job.processes} jaxdec train ..., or under Slurm the job file from jaxdec launch "
-            f"--print=slurm --engine={engine} --config=default --config.nodes={job.processes}, or "
-            "--processes=1 for independent runs"
+            f"--print=slurm --engine={engine} --config=default "
+            f"--config.nodes={job.processes}, or --processes=1 for independent runs"
         )
 
 

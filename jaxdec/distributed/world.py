@@ -29,6 +29,7 @@ from jaxdec.errors import (
     is_transient,
     print_error,
     print_warning,
+    setting,
 )
 
 if TYPE_CHECKING:
@@ -390,7 +391,8 @@ def connect(
         yield None
         return
     _import_mpi4py(
-        "config.engine='async' or 'host' under mpirun needs mpi4py: pip install 'jaxdec[async]'"
+        f"{setting('engine')}='async' or 'host' under mpirun needs mpi4py: pip install "
+        "'jaxdec[async]'"
     )
     os.environ.update(TCP | os.environ)
     if environment.get("OMPI_COMM_WORLD_LOCAL_SIZE") == str(size):

@@ -16,6 +16,7 @@ from jax import lax
 from jax.typing import DTypeLike
 
 from jaxdec._typing import PyTree
+from jaxdec.errors import setting
 from jaxdec.gossip import edges, mixing, permute, selection, slices, stack_inspection, stages, wire
 from jaxdec.gossip.packing import by_shard, on_own_rows, pack, spare_axes
 from jaxdec.gossip.permute import Links, PermuteLink, axis_size, links_of, mixed_messages
@@ -817,7 +818,7 @@ class Gossip:
         if self.local_axis is not None:
             raise ValueError(
                 f"local_axis={self.local_axis!r} is set, but {call} does not support "
-                "hierarchical gossip; set local_axis=None (config.mesh.local=1)"
+                f"hierarchical gossip; set local_axis=None ({setting('mesh.local')}=1)"
             )
 
     def _check_balanced(self, call: str) -> None:

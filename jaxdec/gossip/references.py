@@ -24,6 +24,7 @@ import numpy as np
 from jax import lax
 
 from jaxdec._typing import PyTree
+from jaxdec.errors import setting
 from jaxdec.gossip import permute, rows, wire
 from jaxdec.gossip.gossip import Gossip, check_floating
 from jaxdec.gossip.rows import Arrays, Axes
@@ -102,7 +103,8 @@ def check(gossip: Gossip) -> None:
     if gossip.local_axis is not None:
         raise ValueError(
             f"wire_dtype={gossip.wire_dtype!r} does not support hierarchical gossip; set "
-            "local_axis=None (config.mesh.local=1), and make each host one node (config.mesh.data)"
+            f"local_axis=None ({setting('mesh.local')}=1), and make each host one node "
+            f"({setting('mesh.data')})"
         )
     plan(gossip.topology)
 

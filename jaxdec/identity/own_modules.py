@@ -9,7 +9,7 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec.config import task, used_code
 from jaxdec.config.user_modules import imported, loaded_modules
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, flag, setting
 from jaxdec.migration import digests as migration
 from jaxdec.workdir import workdir
 from jaxdec.workdir.checkpoint import is_saved
@@ -90,8 +90,9 @@ class Code:
         before = self._recorded(config, folder, sources)
         if changed := [x for x in sources if x in before and before[x] != _digest(x, sources[x])]:
             raise ConfigError(
-                f"--workdir={folder} belongs to a sweep with other code in {', '.join(changed)}; "
-                "undo that edit, repeat the sweep's command, or pass --config.check_workdir=False"
+                f"{flag('workdir')}={folder} belongs to a sweep with other code in "
+                f"{', '.join(changed)}; undo that edit, repeat the sweep's command, or pass "
+                f"{flag(setting('check_workdir'))}=False"
             )
 
     def _hidden(self, fields: Mapping[str, Any]) -> dict[str, str]:

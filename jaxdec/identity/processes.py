@@ -24,7 +24,7 @@ from jaxdec.config.saved_fields import by_dotted_name
 from jaxdec.data import sources
 from jaxdec.data.dataset import ArrayExamples, EvenlySpaced
 from jaxdec.distributed import job_file
-from jaxdec.errors import ConfigError, first_few, print_warning
+from jaxdec.errors import ConfigError, first_few, flag, print_warning, setting
 from jaxdec.identity import package, record
 from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.run import Run
@@ -62,8 +62,8 @@ def built(config: ConfigDict, make: Callable[[], Run], processes: Processes = JA
     try:
         if (size := processes.nodes) not in (None, config.nodes):
             raise ConfigError(
-                f"config.nodes={config.nodes}, but mpirun started {size} processes; set "
-                f"--config.nodes={size}, or use mpirun -n {config.nodes} --bind-to none"
+                f"{setting('nodes')}={config.nodes}, but mpirun started {size} processes; set "
+                f"{flag(setting('nodes'))}={size}, or use mpirun -n {config.nodes} --bind-to none"
             )
         run = make()
         report["built"] = _describe_run(run)
@@ -110,14 +110,15 @@ def _compare_code(everyone: Sequence[record.Identity]) -> None:
         raise ConfigError(
             f"process 0 and process {first_few(blamed, SHOWN)} differ in the {first.text}; start "
             "the same version of your code on every host, or if you intend this, set "
-            "config.check_workdir=False"
+            f"{setting('check_workdir')}=False"
         )
     if found := next(filter(None, unlike), None):
         print_warning(f"jaxdec cannot compare the {found[0].text} between the processes")
 
 
 def _compare_part(everyone: Sequence[dict[str, Any]], part: str) -> None:
-    unlike = [differences(everyone[0].get(part, {}), each.get(part, {})) for each in everyone]
+    described = [_with_spelled_fields(each.get(part, {})) for each in everyone]
+    unlike = [differences(described[0], each) for each in described]
     if others := [process for process, found in enumerate(unlike) if found]:
         job_file.tell(blamed=others)
         found = unlike[others[0]]
@@ -126,6 +127,11 @@ def _compare_part(everyone: Sequence[dict[str, Any]], part: str) -> None:
             f"process 0 and process {others[0]} differ in {'; '.join(found[:SHOWN])}{more}; start "
             f"{_named(everyone, others[0])} with the same command, data and packages as process 0"
         )
+
+
+def _with_spelled_fields(description: dict[str, Any]) -> dict[str, Any]:
+    fields = {setting(name): value for name, value in description.get("config", {}).items()}
+    return {name: value for name, value in description.items() if name != "config"} | fields
 
 
 def _named(everyone: Sequence[dict[str, Any]], process: int) -> str:
@@ -190,7 +196,7 @@ def _describe_source(folder: str | None) -> str | None:
     """Describes the checkpoint that `config.restore` points to."""
     if folder is None:
         return None
-    path, step = workdir.split_path(storage.path(folder, "config.restore"))
+    path, step = workdir.split_path(storage.path(folder, setting("restore")))
     if not stored.steps(path):
         return "missing"
     step = max(stored.steps(path)) if step is None else step

@@ -15,7 +15,7 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec.config.settings import Settings
 from jaxdec.distributed import job_file
-from jaxdec.errors import CheckpointError, ConfigError, first_few, print_warning
+from jaxdec.errors import CheckpointError, ConfigError, first_few, flag, print_warning, setting
 from jaxdec.identity import own_modules, package, record
 from jaxdec.identity.own_modules import Code
 from jaxdec.identity.record import Difference, Identity
@@ -104,9 +104,10 @@ def check_finished(run: Run, folder: storage.Path, store: _WorkdirCopies) -> Fin
         goes_on = (is_ongoing or job_file.is_restart_of(saved.get("job"))) and not edited
         if found and not goes_on:
             raise ConfigError(
-                f"--workdir={folder} holds a finished run that may be another experiment; jaxdec "
-                f"cannot compare the {listed(found)}; use another --workdir to train, and "
-                "jaxdec.load or config.check_workdir=False to get the saved result"
+                f"{flag('workdir')}={folder} holds a finished run that may be another experiment; "
+                f"jaxdec cannot compare the {listed(found)}; use another {flag('workdir')} to "
+                f"train, and jaxdec.load or {setting('check_workdir')}=False to get the saved "
+                "result"
             )
         if found:
             print_warning(f"{folder} is reused, although jaxdec cannot compare the {listed(found)}")
@@ -251,9 +252,10 @@ def refuse(folder: storage.Path, changes: Sequence[Difference]) -> None:
     if changes:
         source = remedies.to_restore(folder)
         raise ConfigError(
-            f"--workdir={folder} holds another experiment; changed: {listed(changes)}; use "
-            f"another --workdir, which can start from config.restore={source}, or jaxdec.load to "
-            "read the saved run, or config.check_workdir=False to use it despite these changes"
+            f"{flag('workdir')}={folder} holds another experiment; changed: {listed(changes)}; use "
+            f"another {flag('workdir')}, which can start from {setting('restore')}={source}, or "
+            f"jaxdec.load to read the saved run, or {setting('check_workdir')}=False to use it "
+            "despite these changes"
         )
 
 

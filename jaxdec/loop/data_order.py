@@ -20,7 +20,7 @@ from jaxdec.data import partition, ranges, sources
 from jaxdec.data.dataset import all_pairs
 from jaxdec.data.parallel_text.translation import PairsDataset
 from jaxdec.data.ranges import Ranges
-from jaxdec.data.streams import StreamEndedError
+from jaxdec.data.streams import StreamEndedError, ended_early
 from jaxdec.run.run_data import RunData
 
 
@@ -115,10 +115,7 @@ class DataOrder:
                     yield batch
                     step += 1
         except StreamEndedError as error:  # Its advice counts the skipped batches as steps.
-            ended = str(error).partition(",")[0]
-            raise StreamEndedError(
-                f"{ended}, but steps={steps}; set steps={step}, or use a source that repeats"
-            ) from None
+            raise ended_early(error.ending, steps, step) from None
 
     def of_steps(self, first: int, count: int) -> data.Batch:
         """Returns the batches of consecutive steps. See `NodeBatches.of_steps`."""

@@ -5,7 +5,7 @@ from typing import Any
 
 from jaxdec import storage
 from jaxdec.distributed import hosts
-from jaxdec.errors import CheckpointError, ConfigError
+from jaxdec.errors import CheckpointError, ConfigError, setting
 from jaxdec.identity.processes import check_same_checkpoint
 from jaxdec.loop.results.collect import collect_result
 from jaxdec.loop.results.result import Result
@@ -19,7 +19,7 @@ def store_for(run: Run, folder: storage.Path | None) -> Store:
     """Returns the store that suits the hosts' disks. All processes must call this."""
     if folder is not None and hosts.any_process(not (sees := first_host.sees(folder))):
         return FirstHostStore(run, folder, has_own_disk=not sees)
-    check_same_checkpoint("config.restore", run.settings.restore)
+    check_same_checkpoint(setting("restore"), run.settings.restore)
     return Store(run, folder)
 
 
@@ -50,7 +50,7 @@ class FirstHostStore(Store):
             raise ConfigError(
                 f"the hosts do not share {folder}, which frozen parameters need, except for LoRA "
                 "on a published model; use a shared disk, a bucket (gs://...) or "
-                "config.engine='host'"
+                f"{setting('engine')}='host'"
             )
         return self.run
 

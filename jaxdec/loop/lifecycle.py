@@ -15,7 +15,7 @@ from jaxdec.config import factories, ignored, stable_graphs
 from jaxdec.config.settings import Settings
 from jaxdec.console import is_silenced, screen
 from jaxdec.contrib.finetuning import tuning_checks
-from jaxdec.errors import ConfigError, warn, warn_on_failure
+from jaxdec.errors import ConfigError, setting, warn, warn_on_failure
 from jaxdec.loop import divergence, earlier_history, idle_devices, introduction, messages, rescoring
 from jaxdec.loop.data_order import DataOrder
 from jaxdec.loop.reporting import callback_record, wandb_board
@@ -121,12 +121,12 @@ def _best_scores(store: Store, context: RunContext) -> dict[str, Any]:
 def _check(settings: Settings, folder: storage.Path | None) -> None:
     if settings.wandb is not None and importlib.util.find_spec("wandb") is None:
         raise ConfigError(
-            f"config.wandb={settings.wandb!r} needs the package wandb: pip install "
+            f"{setting('wandb')}={settings.wandb!r} needs the package wandb: pip install "
             "'jaxdec[wandb]'; or leave the field None"
         )
     for field in ("wandb", "profile_steps"):
         if (value := getattr(settings, field)) and folder is None:
-            raise ConfigError(f"config.{field}={value!r} needs a workdir; pass one")
+            raise ConfigError(f"{setting(field)}={value!r} needs a workdir; pass one")
 
 
 def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
@@ -205,7 +205,7 @@ def _second_moment_note(program: Program) -> str | None:
     if not 0 < remembered < FEW:
         return None
     return (
-        f"with config.algorithm.b2={b2}, Adam's second moment averages over only "
+        f"with {setting('algorithm.b2')}={b2}, Adam's second moment averages over only "
         f"{remembered:,.0f} labels per node; to match all-reduce, set it to "
         f"{1 - (1 - b2) / nodes:.6g}"
     )

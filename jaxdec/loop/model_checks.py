@@ -4,7 +4,7 @@ from typing import Any
 
 from jaxdec import storage
 from jaxdec.distributed import engine_table
-from jaxdec.errors import ConfigError, first_few, warn
+from jaxdec.errors import ConfigError, first_few, setting, warn
 from jaxdec.run.run import Run
 from jaxdec.run.tasks import tracing
 from jaxdec.workdir import workdir
@@ -32,8 +32,8 @@ def check(run: Run, folders: list[storage.Path]) -> None:
             names = [name.removesuffix(".value") for name in sorted(objective.learned)]
             raise ConfigError(
                 f"the loss reads {first_few(names, 3)}, which each node computes from its own "
-                "batches; set config.learned_state='shared' to average that between the nodes, as "
-                "for a codebook, or 'local' to keep it apart, as for a recurrent carry"
+                f"batches; set {setting('learned_state')}='shared' to average that between the "
+                "nodes, as for a codebook, or 'local' to keep it apart, as for a recurrent carry"
             )
     problems = [*objective.pure.adapter.stuck] if objective.pure.adapter else []
     has_tests = bool(dataset.test_sets or getattr(dataset, "own_test_sets", None))

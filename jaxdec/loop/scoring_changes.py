@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from jaxdec import storage
 from jaxdec.config import used_objects
-from jaxdec.errors import CheckpointError, ConfigError, print_warning
+from jaxdec.errors import CheckpointError, ConfigError, flag, print_warning
 from jaxdec.identity import record
 from jaxdec.identity import saved as fingerprint
 from jaxdec.identity.record import Difference, Identity
@@ -238,7 +238,9 @@ def _first_scoring(folder: storage.Path, identity: Identity) -> dict[str, Any]:
     if first := workdir.read_or_empty(folder / FIRST):
         return first
     if (callbacks := callback_record.read(folder)) == INCOMPLETE:
-        raise CheckpointError(f"{folder / FIRST} is missing or damaged; use another --workdir")
+        raise CheckpointError(
+            f"{folder / FIRST} is missing or damaged; use another {flag('workdir')}"
+        )
     return {
         "identity": vars(identity),
         "callbacks": callbacks,

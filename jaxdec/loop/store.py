@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from jaxdec import storage
 from jaxdec.contrib.finetuning import tuning_checks
-from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
+from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError, flag, setting
 from jaxdec.identity import saved as fingerprint
 from jaxdec.loop import data_order, model_checks, scoring_changes
 from jaxdec.loop.reporting import scoring
@@ -80,7 +80,7 @@ class Store:
 
     def __init__(self, run: Run, folder: storage.Path | None):
         if folder is not None:
-            storage.check_holds_arrays(folder, f"--workdir={folder}")
+            storage.check_holds_arrays(folder, f"{flag('workdir')}={folder}")
         self.run, self.folder = run, folder
         self.checkpoints, self.records, self.summary = InMemory(), [], {}
 
@@ -198,9 +198,10 @@ class Store:
         if saved is None or (saved.step, saved.nodes) != (step, nodes):
             found = "none" if saved is None else f"one of {saved.nodes} nodes at step {saved.step}"
             raise ConfigError(
-                f"--workdir={self.folder} needs a checkpoint of {nodes} nodes at step {step} to be "
-                f"scored again, but has {found}; set config.nodes to that of the run, use another "
-                "--workdir, or set config.check_workdir=False to get the former scores"
+                f"{flag('workdir')}={self.folder} needs a checkpoint of {nodes} nodes at step "
+                f"{step} to be scored again, but has {found}; set {setting('nodes')} to that of "
+                f"the run, use another {flag('workdir')}, or set {setting('check_workdir')}=False "
+                "to get the former scores"
             )
         saved.verify()  # An earlier checkpoint is no substitute.
         self._saved_config = {x: self.run.config[x] for x in ("batch_size", "skip_batches")}
@@ -227,9 +228,10 @@ class Store:
         else:
             return
         raise ConfigError(
-            f"config.restore={settings.restore} has {found}, so config.engine={settings.engine!r} "
-            f"would lose its position in the data; {remedy}, use a synchronous engine, or start a "
-            "new run from the model that jaxdec.load returns"
+            f"{setting('restore')}={settings.restore} has {found}, so "
+            f"{setting('engine')}={settings.engine!r} would lose its position in the data; "
+            f"{remedy}, use a synchronous engine, or start a new run from the model that "
+            "jaxdec.load returns"
         )
 
     def _config_in(self, folder: storage.Path) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from jaxdec.console import screen
 from jaxdec.data.parallel_text.translation import PairsDataset
 from jaxdec.distributed import hosts
 from jaxdec.distributed.engine_table import Feature
-from jaxdec.errors import ConfigError, warn
+from jaxdec.errors import ConfigError, setting, warn
 from jaxdec.run import device_memory
 from jaxdec.run.gradient import make_gradient
 from jaxdec.run.program import Program
@@ -42,7 +42,7 @@ def with_given_shares(run: Run) -> Run:
     counts, settings = run.config.node_microbatches, run.settings
     if counts is None or counts == MEASURED:
         return run
-    named = f"config.node_microbatches={counts!r}"
+    named = f"{setting('node_microbatches')}={counts!r}"
     is_list = isinstance(counts, tuple | list)
     if not (is_list and all(isinstance(x, numbers.Integral) and int(x) >= 1 for x in counts)):
         raise ConfigError(f"{named} must be {MEASURED!r}, None, or counts of at least 1")
@@ -53,9 +53,9 @@ def with_given_shares(run: Run) -> Run:
     total = settings.nodes * settings.accumulate
     if (len(counts), sum(counts)) != (settings.nodes, total):
         raise ConfigError(
-            f"{named} must have {settings.nodes} counts that add up to config.nodes="
-            f"{settings.nodes} × config.accumulate={settings.accumulate} = {total}; change them, "
-            f"or set it to {MEASURED!r}"
+            f"{named} must have {settings.nodes} counts that add up to "
+            f"{setting('nodes')}={settings.nodes} × {setting('accumulate')}={settings.accumulate} "
+            f"= {total}; change them, or set it to {MEASURED!r}"
         )
     return _with_counts(run, counts)
 
@@ -74,7 +74,7 @@ def with_measured_shares(run: Run) -> Run:
     ):
         if is_first:
             warn(
-                f"the nodes keep equal shares, because config.node_microbatches={MEASURED!r} "
+                f"the nodes keep equal shares, because {setting('node_microbatches')}={MEASURED!r} "
                 f"cannot be combined with {obstacle}; set it to None"
             )
         return run
@@ -159,7 +159,7 @@ def _report(seconds: np.ndarray, counts: np.ndarray, host_of: Sequence[Any]) -> 
         where = f" on {host}" if isinstance(host := host_of[slowest], str) else ""
         yield f"a step would be faster without node {slowest}{where}"
     if delivered < WORTHWHILE:
-        yield "smaller microbatches could be divided more evenly; raise config.accumulate"
+        yield f"smaller microbatches could be divided more evenly; raise {setting('accumulate')}"
 
 
 def _is_measured(settings: Settings) -> bool:
@@ -173,12 +173,18 @@ def _obstacle(run: Run) -> str | None:
     """Names the feature of a run that rules out unequal shares, if there is one."""
     settings, partition = run.settings, run.config.data.partition
     obstacles = (
-        (Feature.SHARES not in settings.traits.features, f"config.engine={settings.engine!r}"),
+        (
+            Feature.SHARES not in settings.traits.features,
+            f"{setting('engine')}={settings.engine!r}",
+        ),
         (run.config.clock.enabled, "the virtual clock"),
         (run.data.dataset.train is None, "train as an iterator, each_node or split_by"),
-        (not run.data.has_shared_iid_data, f"config.data.partition={partition!r}"),
+        (not run.data.has_shared_iid_data, f"{setting('data.partition')}={partition!r}"),
         (isinstance(run.data.dataset, PairsDataset), "the batches of translation"),
-        (settings.mesh.devices_per_node > 1, "config.mesh.data or config.mesh.model above 1"),
+        (
+            settings.mesh.devices_per_node > 1,
+            f"{setting('mesh.data')} or {setting('mesh.model')} above 1",
+        ),
         (run.program.objective.spans_nodes, "axis_name='node' in the model or loss"),
     )
     return next((name for applies, name in obstacles if applies), None)

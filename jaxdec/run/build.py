@@ -21,7 +21,7 @@ from jaxdec.data import sources
 from jaxdec.data.normalize import Normalizer
 from jaxdec.data.shards import Shards
 from jaxdec.distributed.placement import REPLICATED, Placement
-from jaxdec.errors import ConfigError, warn
+from jaxdec.errors import ConfigError, setting, warn
 from jaxdec.gossip import Gossip
 from jaxdec.models import blocks, builders, sharding
 from jaxdec.models.gpt import Gpt
@@ -666,9 +666,9 @@ def _place(settings: Settings, devices: Sequence[jax.Device] | None) -> Placemen
     if settings.is_one_node and not settings.traits.has_workers and sizes.devices_per_node > 1:
         if sizes.devices_per_node > jax.local_device_count():
             raise ConfigError(
-                f"config.mesh.data={sizes.data} × config.mesh.model={sizes.model} devices are "
-                f"needed per process, but found {jax.local_device_count()}; lower these two "
-                f"fields, or on CPU set JAX_NUM_CPU_DEVICES={sizes.devices_per_node}"
+                f"{setting('mesh.data')}={sizes.data} × {setting('mesh.model')}={sizes.model} "
+                f"devices are needed per process, but found {jax.local_device_count()}; lower "
+                f"these two fields, or on CPU set JAX_NUM_CPU_DEVICES={sizes.devices_per_node}"
             )
         placement = place(1, nodes.make_mesh(1, 1, sizes.data, sizes.model), sizes.batch_axes)
     elif settings.lift == "simulate":
@@ -718,6 +718,6 @@ def _refusal(placement: Placement) -> str | None:
 
 def _about_options(text: str | None, reason: str) -> str:
     return (
-        f"config.compiler_options={text!r}: {reason}; use options that XLA supports in jaxlib "
-        f"{jax.lib.__version__}"
+        f"{setting('compiler_options')}={text!r}: {reason}; use options that XLA supports in "
+        f"jaxlib {jax.lib.__version__}"
     )

@@ -17,7 +17,7 @@ from jaxdec.config import factories
 from jaxdec.console import if_slow, screen
 from jaxdec.data import conversations
 from jaxdec.distributed import engine_table, gpu_memory, hosts
-from jaxdec.errors import ConfigError, DeviceMemoryError, warn
+from jaxdec.errors import ConfigError, DeviceMemoryError, flag, setting, warn
 from jaxdec.gossip import references
 from jaxdec.run import peer_step, precision
 from jaxdec.run.evaluator import Evaluator
@@ -173,7 +173,7 @@ def _for_step(program: Program) -> str:
     takes_turns = settings.vmapped is False or program.placement.group == 1
     remedies += ["vmapped=False"] * (is_shared and not takes_turns)
     if settings.model_name in ("gpt", "transformer"):
-        remedies += ["config.model.remat=True"] * (not settings.config.model.remat)
+        remedies += [f"{setting('model.remat')}=True"] * (not settings.config.model.remat)
     return _for_copies(program, *remedies)
 
 
@@ -330,13 +330,13 @@ def check(
         if tree_bytes(changed.program.model.frozen) / changed.program.model_shards > most:
             continue
         if (size := step_bytes(changed.program)) <= most:
-            flags = " ".join(f"--config.{field}={value}" for field, value in changes.items())
+            flags = " ".join(f"{flag(setting(field))}={value}" for field, value in changes.items())
             also = f" and {room.setting}" if size > available else ""
             cut = _cut(program.settings.config, config) if "data.context" in changes else ""
             raise DeviceMemoryError(f"{problem}; it needs {_gb(size)} with {flags}{also}{cut}")
     raise DeviceMemoryError(
-        f"{problem}, and no setting saves enough; use a smaller config.model.pretrained, or "
-        "config.mesh.model to shard the model over several devices"
+        f"{problem}, and no setting saves enough; use a smaller {setting('model.pretrained')}, or "
+        f"{setting('mesh.model')} to shard the model over several devices"
     )
 
 

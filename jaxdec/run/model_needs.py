@@ -9,7 +9,7 @@ from jaxdec.config import factories
 from jaxdec.config.settings import Settings
 from jaxdec.distributed import engine_table
 from jaxdec.distributed.engine_table import Feature
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, setting
 from jaxdec.models.adapters.base import by_name
 from jaxdec.run.optimizer.shared_state import StateSharing
 from jaxdec.run.tasks.objective import Objective
@@ -35,8 +35,8 @@ def match_settings_and_model(
     needs_whole_step = bool(objective.assigned or shared or has_maxima)
     if needs_whole_step and settings.wire_compression:
         raise ConfigError(
-            "config.wire_compression=True sends only parameters, and before the loss runs, but the "
-            "loss assigns to trained parameters or the nodes share state; set it to False"
+            f"{setting('wire_compression')}=True sends only parameters, and before the loss runs, "
+            "but the loss assigns to trained parameters or the nodes share state; set it to False"
         )
     settings = dataclasses.replace(
         settings,
@@ -55,18 +55,18 @@ def exchange(settings: Settings, objective: Objective) -> StateSharing | None:
 
 
 def _check_shared(settings: Settings, objective: Objective) -> None:
-    what, remedy = "config.learned_state='shared'", "set it to 'local'"
+    what, remedy = f"{setting('learned_state')}='shared'", "set it to 'local'"
     engine_table.require(settings.engine, Feature.SHARED_STATE, what, remedy)
     clock = settings.config.clock
     if clock.enabled and clock.method in ("parameter_server", "wait_free"):
         raise ConfigError(
-            f"{what} is not supported by config.clock.method={clock.method!r}; {remedy}, or use "
-            "another method"
+            f"{what} is not supported by {setting('clock.method')}={clock.method!r}; {remedy}, or "
+            "use another method"
         )
     if settings.wire_dtype is not None and not settings.traits.is_synchronous:
         raise ConfigError(
-            f"config.wire_dtype={settings.wire_dtype!r} would round the state that asynchronous "
-            f"workers send with {what}; set it to None"
+            f"{setting('wire_dtype')}={settings.wire_dtype!r} would round the state that "
+            f"asynchronous workers send with {what}; set it to None"
         )
     for name, x in objective.state_shapes(objective.learned).items():
         if not jnp.issubdtype(x.dtype, jnp.inexact):
@@ -91,5 +91,5 @@ def _check_complex(settings: Settings, name: str) -> None:
     ):
         if value:
             raise ConfigError(
-                f"config.{field}={value!r} cannot send {what}; leave it out, or {remedy}"
+                f"{setting(field)}={value!r} cannot send {what}; leave it out, or {remedy}"
             )

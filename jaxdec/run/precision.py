@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdec._typing import PyTree
-from jaxdec.errors import warn
+from jaxdec.errors import flag, setting, warn
 from jaxdec.models import blocks
 from jaxdec.run.tasks import loss_scale
 from jaxdec.run.tasks.objective import Objective
@@ -65,5 +65,5 @@ def warn_of_dtype(objective: Objective, device: jax.Device) -> None:
         warn(
             f"the model's dtype is bfloat16, but a {device.device_kind} computes such products in "
             "float32, so they are rounded without being faster; use float16 "
-            "(--config.model.dtype=float16), or on peers float32"
+            f"({flag(setting('model.dtype'))}=float16), or on peers float32"
         )

@@ -15,7 +15,7 @@ from jaxdec._typing import PyTree
 from jaxdec.config import communication, sharing
 from jaxdec.config.settings import Settings
 from jaxdec.distributed.placement import REPLICATED, Placement
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, setting
 from jaxdec.gossip import Gossip, feedback
 from jaxdec.models import sharding
 from jaxdec.models.gpt import Origin
@@ -134,9 +134,10 @@ class Program:
         )
         if all_reduces and settings.participation < 1:
             raise ConfigError(
-                f"config.participation={settings.participation} would leave absent nodes behind, "
-                "because an all-reduce of gradients never averages models; use "
-                "config.local_steps=1 with the outer optimizer 'fedavg' on the topology 'complete'"
+                f"{setting('participation')}={settings.participation} would leave absent nodes "
+                "behind, because an all-reduce of gradients never averages models; use "
+                f"{setting('local_steps')}=1 with the outer optimizer 'fedavg' on the topology "
+                "'complete'"
             )
         own = self.count_examples() if settings.weight_nodes == "examples" else []
         return DynamicRounds(

@@ -8,7 +8,7 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec.config import serialization
 from jaxdec.config.saved_fields import by_dotted_name
-from jaxdec.errors import ConfigError, first_few, warn
+from jaxdec.errors import ConfigError, first_few, flag, setting, warn
 from jaxdec.studies import conditions, workdirs
 from jaxdec.studies.outcome import SPLIT
 from jaxdec.workdir import workdir
@@ -42,7 +42,9 @@ class Source:
         ]
         self.is_study = bool(began) or (self._folder / workdirs.INDEX).exists()
         if self.is_study and own and storage.absolute(own) == storage.absolute(self._folder):
-            raise ConfigError(f"config.restore={restore} is this study; use another --workdir")
+            raise ConfigError(
+                f"{setting('restore')}={restore} is this study; use another {flag('workdir')}"
+            )
 
     def at(self, path: str) -> str | None:
         """Returns `restore` for the run of `compare` that has this relative workdir, or None."""
@@ -69,8 +71,8 @@ class Source:
         best = began[:1] or [x for x in found if found[x] == max(found.values())]
         if len(best) > 1:
             raise ConfigError(
-                f"config.restore={self._folder} has several runs that one run could continue, such "
-                f"as {best[0]} and {best[1]}; give it the label of one"
+                f"{setting('restore')}={self._folder} has several runs that one run could "
+                f"continue, such as {best[0]} and {best[1]}; give it the label of one"
             )
         return next(iter(best), None)
 
@@ -78,8 +80,9 @@ class Source:
         """Refuses a study none of whose runs, which have these `restores`, has a counterpart."""
         if not any(restores):
             raise ConfigError(
-                f"config.restore={self._folder} is a study without a checkpoint for any of these "
-                "runs; keep its methods, conditions, seeds and rates, and change only the steps"
+                f"{setting('restore')}={self._folder} is a study without a checkpoint for any of "
+                "these runs; keep its methods, conditions, seeds and rates, and change only the "
+                "steps"
             )
 
     def _holds(self, restore: str | None) -> bool:

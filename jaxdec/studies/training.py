@@ -16,7 +16,7 @@ from jaxdec.config.task import Data, Loss, Model
 from jaxdec.console import screen, silenced
 from jaxdec.data.sources import EachNode
 from jaxdec.distributed import engine_table, script
-from jaxdec.errors import ConfigError, warn
+from jaxdec.errors import ConfigError, as_keyword, spelling, warn
 from jaxdec.loop.results.result import Result
 from jaxdec.migration import epochs
 from jaxdec.run.memo import Memo
@@ -27,7 +27,6 @@ from jaxdec.studies.conditions import CONDITION
 from jaxdec.studies.merging import merge_arguments
 from jaxdec.studies.outcome import RATE, SPLIT, Outcome
 from jaxdec.studies.variants import Variant, replayable
-from jaxdec.trainer import arguments
 from jaxdec.workdir import remedies
 from jaxdec.workdir.workdir import has_begun, has_ended, read_or_empty
 from jaxdec.xla.calls import meshless
@@ -143,7 +142,7 @@ def compare(
                 criterion = _criterion(tune_on, variant, split)
             for trial, (rate, seed) in zip(families[name].trials, grid, strict=True):
                 entries[trial] = _entry(label, condition, seed, rate, split) | criterion
-    with arguments.keyword_errors():
+    with spelling(as_keyword):
         for source, restores in extended.items():
             source.check(restores.values())
             extension.warn_of_new([path for path, x in restores.items() if x is None])
@@ -296,7 +295,7 @@ def _seeds(seeds: Any) -> list[int]:
 def _naming(variant: str) -> Iterator[None]:
     """Prefixes a `ConfigError` with `variant`, the name of the compared configuration."""
     try:
-        with arguments.keyword_errors(), remedies.for_study():
+        with spelling(as_keyword), remedies.for_study():
             yield
     except ConfigError as error:
         raise type(error)(f"variant {variant!r}: {error}") from error

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from etils import epy
 
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, setting
 from jaxdec.topology import array_files, blocks, functions, labels, spectrum
 from jaxdec.topology.blocks import Edges
 from jaxdec.topology.core import (
@@ -170,8 +170,8 @@ class Changing:
         matrix, named = as_matrix(graph, step), f"topology({step})"
         if matrix.shape != (self.n, self.n):
             raise ConfigError(
-                f"{named} has the shape {matrix.shape}, but config.nodes={self.n}; return a matrix "
-                "with one row and one column per node"
+                f"{named} has the shape {matrix.shape}, but {setting('nodes')}={self.n}; return a "
+                "matrix with one row and one column per node"
             )
         if len(invalid := matrix.data[~(matrix.data >= -GIVEN_TOLERANCE)]):
             raise ConfigError(f"{named} has the weight {invalid[0]}; use weights from 0 to 1")

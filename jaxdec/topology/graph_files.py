@@ -16,7 +16,7 @@ from jaxdec.errors import warn
 from jaxdec.files import tables, text
 from jaxdec.topology import labels
 from jaxdec.topology.core import MAX_DENSE_NODES, MAX_MESSAGES, Topology
-from jaxdec.topology.static import from_networkx
+from jaxdec.topology.static import DisconnectedError, from_networkx
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -95,9 +95,10 @@ def from_file(
     try:
         return from_networkx(graph, labels.in_order(graph), weighted=bool(weighted))
     except ValueError as error:
-        reason = str(error).replace("from_networkx: ", "")
-        source = ", where graph = jaxdec.topology.read_graph(path)" * ("subgraph" in reason)
-        raise ValueError(f"{path}: {reason}{source}") from error
+        reason = str(error).removeprefix("from_networkx: ")
+        if isinstance(error, DisconnectedError):
+            reason += ", where graph = jaxdec.topology.read_graph(path)"
+        raise ValueError(f"{path}: {reason}") from error
 
 
 def read_graph(path: str | os.PathLike[str], directed: bool | None = None) -> nx.Graph:

@@ -435,13 +435,17 @@ def from_networkx(
     return by_columns(name, [mixing_weights(links, directed=True).toarray()], labels=names)
 
 
+class DisconnectedError(ValueError):
+    """Some nodes of a graph cannot reach others."""
+
+
 def _check_connected(graph: "networkx.Graph") -> None:
     import networkx
 
     kind = "strongly_connected" if graph.is_directed() else "connected"
     largest = max(getattr(networkx, f"{kind}_components")(graph), key=len)
     if outside := [label for label in graph if label not in largest]:
-        raise ValueError(
+        raise DisconnectedError(
             f"from_networkx: the graph of {len(graph)} nodes is not {kind.replace('_', ' ')}, "
             f"because {reprlib.repr(outside)} are outside its largest component; add edges, or "
             f"use graph.subgraph(max(networkx.{kind}_components(graph), key=len))"

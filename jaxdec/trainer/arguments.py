@@ -1,13 +1,12 @@
 """Converts the arguments of `fit` and `compare` to an `Experiment`."""
 
-import contextlib
 import functools
 import inspect
 import numbers
 import os
 import re
 import reprlib
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -49,7 +48,6 @@ type Graph = (
 # Config fields that the arguments of `fit` replace.
 REPLACED = ("label_smoothing", "model", "task")
 OF_DATA = ("partition", "alpha", "workers", "validation_split")
-_FLAG_PREFIX = re.compile(r"(?<![\w./=-])((--)?config\.(?!json|py\b)|--(?=workdir))")  # In no path.
 
 
 def parse(
@@ -117,15 +115,6 @@ def _on_clock(fields: Mapping[str, Any], config: ConfigDict) -> dict[str, Any]:
     return {**implied, **fields, "engine": engine, "clock": clock}
 
 
-@contextlib.contextmanager
-def keyword_errors() -> Iterator[None]:
-    """Rewrites `ConfigError` messages for callers of `fit`: `--config.nodes` becomes `nodes`."""
-    try:
-        yield
-    except ConfigError as error:
-        raise type(error)(_FLAG_PREFIX.sub("", str(error))) from error
-
-
 def _parse_outer(outer: Any) -> tuple[dict[str, Any], Factory | None]:
     """Converts `fit`'s `outer` argument to (fields for `config.outer`, optimizer factory).
 
@@ -135,10 +124,7 @@ def _parse_outer(outer: Any) -> tuple[dict[str, Any], Factory | None]:
         return {"name": outer}, None
     if isinstance(outer, Mapping | ConfigDict | None):
         return dict(outer or {}), None
-    try:
-        name, factory = own_algorithm(outer, "atc")
-    except ConfigError as error:
-        raise ConfigError(str(error).replace("optimizer", "outer")) from error
+    name, factory = own_algorithm(outer, "atc", argument="outer")
     return {"name": name}, factory
 
 

@@ -8,7 +8,7 @@ from jaxdec import storage
 from jaxdec.config import automatic, factories
 from jaxdec.config.completion import with_overrides
 from jaxdec.config.defaults import USUAL_GRAPH
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, flag
 from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.workdir import workdir
 
@@ -26,7 +26,7 @@ def config_for_workdir(
     def read() -> dict[str, Any] | None:
         if workdir.read_if_exists(folder / "config.json") is None:
             return None
-        saved = workdir.read_config(folder, f"--workdir={folder}")
+        saved = workdir.read_config(folder, f"{flag('workdir')}={folder}")
         return {name: saved[name] for name in ("local_steps", "outer", "algorithm", "topology")}
 
     saved = processes.on_first(read, ConfigError)

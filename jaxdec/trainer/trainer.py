@@ -16,7 +16,7 @@ from jaxdec.config.task import Data, Lines, Loss, Model, Trainable
 from jaxdec.console import screen, silenced
 from jaxdec.data.sources import EachNode
 from jaxdec.distributed.world import World
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, as_keyword, flag, setting, spelling
 from jaxdec.identity.processes import check_same_checkpoint
 from jaxdec.loop import rescoring
 from jaxdec.loop.callbacks import Callback
@@ -183,7 +183,7 @@ def fit(
       >>> print(f"{result.model['slope']:.2f}")
       3.00
     """
-    with arguments.keyword_errors(), silenced(not verbose):
+    with spelling(as_keyword), silenced(not verbose):
         experiment = arguments.parse(
             model,
             loss,
@@ -282,15 +282,16 @@ def _evaluated(
     experiment: Experiment, folder: storage.Path
 ) -> tuple[Run, stored.StoredState, dict[str, Any]]:
     """Returns the run, the newest checkpoint of its workdir, and the scores of that."""
-    check_same_checkpoint("--workdir", str(folder))
+    check_same_checkpoint(flag("workdir"), str(folder))
     run = frozen.with_saved_frozen(experiment.build(folder=folder), folder)
     config = run.config  # It has the model's revision, and numbers in place of "auto".
-    theirs = workdir.num_nodes_of(folder, config, field="--workdir")
+    theirs = workdir.num_nodes_of(folder, config, field=flag("workdir"))
     if theirs != config.nodes and not config.elastic:
         raise ConfigError(
-            f"--workdir={folder} was trained on {theirs} nodes; set config.nodes={theirs}"
+            f"{flag('workdir')}={folder} was trained on {theirs} nodes; set "
+            f"{setting('nodes')}={theirs}"
         )
-    named = f"--workdir={folder}"
+    named = f"{flag('workdir')}={folder}"
     like = stored.latest(folder, named).as_saved(run.program.abstract_state())
     saved = restore.open_compatible(folder, named, config, like)
     saved.verify()

@@ -12,7 +12,7 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec.contrib.finetuning.models import pretrained
 from jaxdec.data import huggingface
-from jaxdec.errors import CheckpointError
+from jaxdec.errors import CheckpointError, setting
 from jaxdec.models.adapters.flax_nnx import FrozenParam
 from jaxdec.models.gpt import Origin
 from jaxdec.workdir import workdir
@@ -61,7 +61,7 @@ def with_pinned_revision(config: ConfigDict, folder: storage.Path | None) -> Con
         return config
     base = config.model.base
     restored = (
-        config.restore and workdir.split_path(storage.path(config.restore, "config.restore"))[0]
+        config.restore and workdir.split_path(storage.path(config.restore, setting("restore")))[0]
     )
     for each in filter(None, (folder, restored)):
         if revision is None and workdir.read_if_exists(each / "config.json") is not None:

@@ -21,7 +21,7 @@ from etils import epy
 
 from jaxdec import storage
 from jaxdec._arrays import is_key, tree_bytes
-from jaxdec.errors import ConfigError, print_warning
+from jaxdec.errors import ConfigError, flag, print_warning
 from jaxdec.storage import (
     as_checkpoint_error,
     retried,
@@ -90,8 +90,9 @@ def check_locks(folder: storage.Path) -> None:
         except ValueError as error:
             if "Failed to lock" in str(error):  # The save itself reports any other failure.
                 raise ConfigError(
-                    f"--workdir={folder} is on a file system without locks, which checkpoints "
-                    "need; enable them in its mount options (Lustre: flock), or use another workdir"
+                    f"{flag('workdir')}={folder} is on a file system without locks, which "
+                    "checkpoints need; enable them in its mount options (Lustre: flock), or use "
+                    "another workdir"
                 ) from error
 
 

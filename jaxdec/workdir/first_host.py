@@ -13,7 +13,7 @@ from etils import epy
 from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.distributed import hosts
-from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError, print_warning
+from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError, flag, print_warning
 from jaxdec.models.adapters.base import is_key
 from jaxdec.workdir import array_names, stored, transfer, workdir
 from jaxdec.workdir.checkpoint import Checkpoints, InMemory, Window, as_stored
@@ -40,7 +40,7 @@ def sees(folder: storage.Path) -> bool:
             if _lists(folder, "summary.json"):  # A finished run may be read-only.
                 return "summary.json"
             raise ConfigError(
-                f"--workdir={folder} cannot be used: {error}; choose another folder"
+                f"{flag('workdir')}={folder} cannot be used: {error}; choose another folder"
             ) from error
         return token.name
 
@@ -69,9 +69,9 @@ def check_has_newest(folder: storage.Path) -> None:
     problem = ""
     if own > newest:
         problem = (
-            f"--workdir={folder} is at step {own} on {host}, but at step {newest} on the first "
-            f"host, {first}; make {host} the first host, move its folder away, or use another "
-            "--workdir"
+            f"{flag('workdir')}={folder} is at step {own} on {host}, but at step {newest} on the "
+            f"first host, {first}; make {host} the first host, move its folder away, or use "
+            f"another {flag('workdir')}"
         )
     elif not newest:
         problem = workdir.saved_elsewhere(folder)

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from jaxdec import storage
-from jaxdec.errors import WorkdirBusyError, print_warning
+from jaxdec.errors import WorkdirBusyError, flag, print_warning
 from jaxdec.storage import as_checkpoint_error, retried
 from jaxdec.workdir import lease
 
@@ -117,8 +117,8 @@ def _acquire(folder: storage.Path, held: contextlib.ExitStack) -> Iterator[bool]
                 return
         elif time.monotonic() >= deadline and age == 0:
             raise WorkdirBusyError(
-                f"--workdir={folder} is in use by {holder.name or 'another run'}; wait for it, or "
-                "use another --workdir"
+                f"{flag('workdir')}={folder} is in use by {holder.name or 'another run'}; wait for "
+                f"it, or use another {flag('workdir')}"
             )
         elif not is_told:
             is_told = True

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Iterator
 
 from jaxdec import storage
+from jaxdec.errors import flag
 
 STUDY_INDEX = "comparison.json"  # Only the folder of a study has this file.
 _is_study = contextvars.ContextVar("is_study", default=False)
@@ -36,4 +37,7 @@ def for_other_config(workdir: storage.Path, *, is_of_fit: bool) -> str:
     else:
         path = shlex.quote(str(workdir) if "/" in str(workdir) else f"./{workdir}")  # Not a recipe.
         resume = f"continue it with jaxdec train --config={path} --workdir={path}"
-    return f"{resume}, or use another --workdir for a new {'study' if _is_study.get() else 'run'}"
+    return (
+        f"{resume}, or use another {flag('workdir')} for a new "
+        f"{'study' if _is_study.get() else 'run'}"
+    )

@@ -14,7 +14,7 @@ from jaxdec import storage
 from jaxdec.config import elastic, permissions, serialization, task, used_code
 from jaxdec.config.factories import ALL_REDUCING, differences
 from jaxdec.config.saved_fields import by_dotted_name
-from jaxdec.errors import ConfigError, print_warning
+from jaxdec.errors import ConfigError, flag, print_warning, setting
 from jaxdec.storage import read_if_exists, retried, write_whole
 from jaxdec.workdir import per_node, remedies
 
@@ -90,8 +90,9 @@ def check(workdir: storage.Path, config: ConfigDict, *, may_edit: bool = False) 
             raise ConfigError(problem)
         if found := [name for name in OUTPUTS if (workdir / name).exists()]:
             raise ConfigError(
-                f"--workdir={workdir} holds outputs ({', '.join(found)}) of an unknown run, "
-                "without its config.json, so that run cannot be resumed; use another --workdir"
+                f"{flag('workdir')}={workdir} holds outputs ({', '.join(found)}) of an unknown "
+                "run, without its config.json, so that run cannot be resumed; use another "
+                f"{flag('workdir')}"
             )
     return False
 
@@ -118,13 +119,14 @@ def saved_elsewhere(workdir: storage.Path) -> str:
         return ""
     if copies := sorted(path.parent for path in workdir.glob("*/checkpoints")):
         return (
-            f"--workdir={workdir} holds no checkpoint itself, but {copies[-1]} on "
+            f"{flag('workdir')}={workdir} holds no checkpoint itself, but {copies[-1]} on "
             f"{platform.node()} does; move that folder's contents up into {workdir}"
         )
     return (
-        f"--workdir={workdir} has no checkpoint on the first host, but {platform.node()} has sent "
-        f"some to {note.decode().strip() or 'another'}; copy the folder from there, or, to start "
-        f"anew, use another --workdir or remove the file {workdir / FIRST_HOST} on all hosts"
+        f"{flag('workdir')}={workdir} has no checkpoint on the first host, but {platform.node()} "
+        f"has sent some to {note.decode().strip() or 'another'}; copy the folder from there, or, "
+        f"to start anew, use another {flag('workdir')} or remove the file {workdir / FIRST_HOST} "
+        "on all hosts"
     )
 
 
@@ -136,12 +138,13 @@ def as_unusable(workdir: storage.Path) -> Iterator[None]:
             yield
     except (OSError, json.JSONDecodeError) as error:
         raise ConfigError(
-            f"--workdir={workdir} cannot be used: {error}; choose another folder"
+            f"{flag('workdir')}={workdir} cannot be used: {error}; choose another folder"
         ) from error
 
 
 def _check_same_run(workdir: storage.Path, config: ConfigDict, may_edit: bool) -> None:
-    theirs, ours = read_config(workdir, f"--workdir={workdir}"), serialization.fields_of(config)
+    theirs = read_config(workdir, f"{flag('workdir')}={workdir}")
+    ours = serialization.fields_of(config)
     if ours["elastic"] and _is_resized(theirs, ours):
         theirs |= {name: ours[name] for name in _SIZES}
     if ours["participation"] < 1 and not min(x["recalibrate_batches"] for x in (theirs, ours)):
@@ -156,19 +159,23 @@ def _check_same_run(workdir: storage.Path, config: ConfigDict, may_edit: bool) -
             workdir, is_of_fit=theirs["task"]["file"] == task.OBJECTS
         )
         if all(each.startswith("steps: ") for each in found):
-            remedy = f"to train further, use another --workdir with config.restore={source}"
+            remedy = (
+                f"to train further, use another {flag('workdir')} with "
+                f"{setting('restore')}={source}"
+            )
         elif all(each.startswith(("restore: ", "skip_batches: ")) for each in found):
-            remedy += f", which can start from config.restore={source}/checkpoints/STEP"
+            remedy += f", which can start from {setting('restore')}={source}/checkpoints/STEP"
         elif all(each.startswith("nodes: ") for each in found):
-            remedy = "set config.elastic=True to resume it, or use another --workdir"
+            remedy = f"set {setting('elastic')}=True to resume it, or use another {flag('workdir')}"
         raise ConfigError(
-            f"--workdir={workdir} holds another run, with {'; '.join(found)}; {remedy}"
+            f"{flag('workdir')}={workdir} holds another run, with {'; '.join(found)}; {remedy}"
         )
     if changed := serialization.changed_files(_json(workdir / "config.json"), config):
         raise ConfigError(
-            f"--workdir={workdir} holds a run that began with other input files "
-            f"(config.{', config.'.join(changed)}); put those back, or use another --workdir, "
-            f"which can start from config.restore={remedies.to_restore(workdir)}"
+            f"{flag('workdir')}={workdir} holds a run that began with other input files "
+            f"({', '.join(map(setting, changed))}); put those back, or use another "
+            f"{flag('workdir')}, which can start from "
+            f"{setting('restore')}={remedies.to_restore(workdir)}"
         )
 
 
@@ -183,14 +190,16 @@ def _is_resized(theirs: dict[str, Any], ours: dict[str, Any]) -> bool:
 
 def _warn_of_changes(workdir: storage.Path, config: ConfigDict) -> None:
     """Warns of the accepted changes that affect what a run learns."""
-    theirs, ours = read_config(workdir, f"--workdir={workdir}"), serialization.fields_of(config)
+    theirs = read_config(workdir, f"{flag('workdir')}={workdir}")
+    ours = serialization.fields_of(config)
     names = (*_SIZES, "restore_rule")
     found = "; ".join(differences({x: theirs[x] for x in names}, {x: ours[x] for x in names}))
     before, now = elastic.microbatch_size(theirs), elastic.microbatch_size(ours)
     if found and read_summary(workdir) is not None:
         print_warning(
-            f"--workdir={workdir} holds a finished run with {found}, so its results are those of "
-            "the values before 'vs.'; use another --workdir to train with the new ones"
+            f"{flag('workdir')}={workdir} holds a finished run with {found}, so its results are "
+            f"those of the values before 'vs.'; use another {flag('workdir')} to train with the "
+            "new ones"
         )
     elif before != now and config.task.file is not None:
         print_warning(
@@ -269,11 +278,7 @@ def read_or_empty(path: storage.Path) -> dict[str, Any]:
 
 
 def num_nodes_of(
-    folder: storage.Path,
-    config: ConfigDict,
-    field: str = "config.restore",
-    *,
-    may_switch: bool = False,
+    folder: storage.Path, config: ConfigDict, field: str, *, may_switch: bool = False
 ) -> int:
     """Returns the node count of a saved run, after checking that it is compatible with `config`.
 

@@ -19,7 +19,7 @@ from jaxdec._typing import PyTree
 from jaxdec.contrib.host_engine import buckets
 from jaxdec.contrib.host_engine.exchange import BackgroundExchange
 from jaxdec.distributed import messages
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, setting
 from jaxdec.xla import compiler, internals
 from jaxdec.xla.calls import donation
 from jaxdec.xla.tracing.jaxpr_edit import as_function
@@ -154,9 +154,10 @@ class StagedProgram:
             branches = [self._nested(branch) for branch in params["branches"]]
             return lambda index, *args: _copies(branches[int(index)](*args))
         raise ConfigError(
-            f"config.engine='host' cannot communicate through {name}, a JAX primitive that the "
-            "training step uses across nodes; use only gossip, ppermute, all_gather, all_to_all, "
-            "psum, pmean, pmax or pmin, outside of loops, or set config.engine='spmd'"
+            f"{setting('engine')}='host' cannot communicate through {name}, a JAX primitive that "
+            "the training step uses across nodes; use only gossip, ppermute, all_gather, "
+            "all_to_all, psum, pmean, pmax or pmin, outside of loops, or set "
+            f"{setting('engine')}='spmd'"
         )
 
 

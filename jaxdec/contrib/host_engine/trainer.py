@@ -16,7 +16,7 @@ from jaxdec.engines.mpi import trainer as mpi
 from jaxdec.engines.mpi.checkpoints import NodeCheckpoints
 from jaxdec.engines.mpi.recovery import Snapshots
 from jaxdec.engines.node import host_state, take_model
-from jaxdec.errors import ConfigError, PeerTimeoutError
+from jaxdec.errors import ConfigError, PeerTimeoutError, setting
 from jaxdec.loop.data_order import DataOrder
 from jaxdec.loop.reporter import Reporter
 from jaxdec.loop.run_context import RunContext
@@ -31,13 +31,13 @@ def train_run(run: Run, folder: storage.Path | None) -> Store:
         return mpi.train(run, folder, train, world)
     if (nodes := run.settings.nodes) == 1:
         raise ConfigError(
-            "config.engine='host' needs at least two nodes, but config.nodes=1; "
-            "set config.engine='spmd'"
+            f"{setting('engine')}='host' needs at least two nodes, but {setting('nodes')}=1; "
+            f"set {setting('engine')}='spmd'"
         )
     raise ConfigError(
-        f"config.engine='host' needs one process per node; start it with mpirun -n {nodes} "
+        f"{setting('engine')}='host' needs one process per node; start it with mpirun -n {nodes} "
         f"--bind-to none jaxdec train ... or jaxdec launch --processes={nodes} ... (a script must "
-        "also call jaxdec.initialize(engine='host')), or set config.engine='spmd'"
+        f"also call jaxdec.initialize(engine='host')), or set {setting('engine')}='spmd'"
     )
 
 

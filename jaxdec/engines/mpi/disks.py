@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from jaxdec import storage
 from jaxdec.distributed.world import World
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, flag
 
 
 class Disks:
@@ -37,7 +37,9 @@ class Disks:
             self.is_owner = not any(marker.exists() for marker in markers[:-1])
             world.barrier()
         except OSError as error:
-            raise ConfigError(f"--workdir={folder} cannot be used: {error}; use another") from error
+            raise ConfigError(
+                f"{flag('workdir')}={folder} cannot be used: {error}; use another"
+            ) from error
         finally:
             with contextlib.suppress(OSError):
                 markers[-1].unlink()

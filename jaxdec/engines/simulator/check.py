@@ -9,7 +9,7 @@ from jaxdec.config.settings import AlgorithmSettings
 from jaxdec.config.validate import check_choice
 from jaxdec.engines.simulator import clock
 from jaxdec.engines.simulator.mailboxes import refuse
-from jaxdec.errors import ConfigError, print_warning
+from jaxdec.errors import ConfigError, print_warning, setting
 from jaxdec.gossip.gossip import FEW_BITS
 from jaxdec.runtime_model.network import LEAST_USUAL_RATE
 from jaxdec.topology import pairs as graph
@@ -31,8 +31,8 @@ def resolve_config(config: ConfigDict) -> ConfigDict:
         config.update_from_flattened_dict(clock.PRESETS[preset])
     if config.topology.redraw == "step":
         raise ConfigError(
-            "the virtual clock does not support config.topology.redraw='step'; use 'run', with a "
-            "long topology.period"
+            f"the virtual clock does not support {setting('topology.redraw')}='step'; use 'run', "
+            "with a long topology.period"
         )
     config.engine = "async" if config.clock.method == "ad_psgd" else "spmd"
     config.lift, config.wire_compression = "simulate", False
@@ -51,7 +51,7 @@ def apply_preset(config: ConfigDict) -> ConfigDict:
             "the virtual clock does not support a function as topology; pass its matrices instead"
         )
     if not (factor := config.asynchronous.slow_factor) >= 1:
-        raise ConfigError(f"config.asynchronous.slow_factor={factor} must be 1 or more")
+        raise ConfigError(f"{setting('asynchronous.slow_factor')}={factor} must be 1 or more")
     simulated = resolve_config(config)
     for field, needed in (
         ("engine", simulated.engine),
@@ -63,8 +63,9 @@ def apply_preset(config: ConfigDict) -> ConfigDict:
     ):
         if config[field] != needed:
             raise ConfigError(
-                f"config.{field}={config[field]!r} cannot be combined with training on the virtual "
-                f"clock by config.clock.method={config.clock.method!r}; set it to {needed!r}"
+                f"{setting(field)}={config[field]!r} cannot be combined with training on the "
+                f"virtual clock by {setting('clock.method')}={config.clock.method!r}; set it to "
+                f"{needed!r}"
             )
     return simulated
 
@@ -79,11 +80,11 @@ def check_clock(config: ConfigDict) -> None:
     check_choice("clock.method", fields.method, clock.METHODS)
     for field in ("seconds", "bandwidth", "traffic_seconds", "bucket_bytes"):
         if not fields[field] > 0:
-            raise ConfigError(f"config.clock.{field}={fields[field]} must be above 0")
+            raise ConfigError(f"{setting(f'clock.{field}')}={fields[field]} must be above 0")
     if (rate := fields.bandwidth) < LEAST_USUAL_RATE:  # It is no error, since a model may be tiny.
         print_warning(
-            f"config.clock.bandwidth={rate:g} is in bytes per second; for {rate:g}Gbit/s, use "
-            f"{rate * 1e9 / 8:g}"
+            f"{setting('clock.bandwidth')}={rate:g} is in bytes per second; for {rate:g}Gbit/s, "
+            f"use {rate * 1e9 / 8:g}"
         )
     for field, least in (
         ("spread", 0),
@@ -94,27 +95,31 @@ def check_clock(config: ConfigDict) -> None:
         ("model_bytes", 0),
     ):
         if fields[field] is not None and not fields[field] >= least:
-            raise ConfigError(f"config.clock.{field}={fields[field]} must be {least} or more")
+            raise ConfigError(
+                f"{setting(f'clock.{field}')}={fields[field]} must be {least} or more"
+            )
     if not 0 <= fields.pause_probability <= 1:
         raise ConfigError(
-            f"config.clock.pause_probability={fields.pause_probability} must be in [0, 1]"
+            f"{setting('clock.pause_probability')}={fields.pause_probability} must be in [0, 1]"
         )
     if not 0 <= fields.traffic_share < 1:
-        raise ConfigError(f"config.clock.traffic_share={fields.traffic_share} must be in [0, 1)")
+        raise ConfigError(
+            f"{setting('clock.traffic_share')}={fields.traffic_share} must be in [0, 1)"
+        )
     if fields.measured is not None:
         try:
             clock.read_gradient_times(fields.measured)
         except ValueError as error:
-            raise ConfigError(f"config.clock.measured: {error}") from error
+            raise ConfigError(f"{setting('clock.measured')}: {error}") from error
     if config.local_steps is not None:
         raise ConfigError(
-            f"config.local_steps={config.local_steps} is not supported by the simulator; set "
-            "config.local_steps=None, or train without the virtual clock"
+            f"{setting('local_steps')}={config.local_steps} is not supported by the simulator; set "
+            f"{setting('local_steps')}=None, or train without the virtual clock"
         )
     if config.skip_batches is not None and fields.method in ("parameter_server", "wait_free"):
         raise ConfigError(
-            f"config.skip_batches={config.skip_batches} needs synchronous steps, which "
-            f"config.clock.method={fields.method!r} lacks; set it to None"
+            f"{setting('skip_batches')}={config.skip_batches} needs synchronous steps, which "
+            f"{setting('clock.method')}={fields.method!r} lacks; set it to None"
         )
     of_method = {"allreduce": ("allreduce",), "dpsgd": GOSSIPED_ONCE}
     wanted = of_method.get(fields.method, algorithms.LOCAL)
@@ -123,9 +128,9 @@ def check_clock(config: ConfigDict) -> None:
     is_own = is_wait_free and AlgorithmSettings(config.algorithm.name, {}).is_method
     if not is_own and config.algorithm.name not in (*wanted, of_optax):
         raise ConfigError(
-            f"config.algorithm.name={config.algorithm.name!r} is not supported by "
-            f"config.clock.method={fields.method!r}; use one of {', '.join(wanted)}, or an optax "
-            "transform"
+            f"{setting('algorithm.name')}={config.algorithm.name!r} is not supported by "
+            f"{setting('clock.method')}={fields.method!r}; use one of {', '.join(wanted)}, or an "
+            "optax transform"
         )
     has_format = fields.method in ("ad_psgd", "wait_free") and config.wire_dtype not in FEW_BITS
     for field, value in (
@@ -136,8 +141,8 @@ def check_clock(config: ConfigDict) -> None:
     ):
         if value is not None:
             raise ConfigError(
-                f"config.{field}={value!r} is not supported by "
-                f"config.clock.method={fields.method!r}; set it to None"
+                f"{setting(field)}={value!r} is not supported by "
+                f"{setting('clock.method')}={fields.method!r}; set it to None"
             )
     with as_config_error():
         topology = make_topology(config)
@@ -149,4 +154,4 @@ def check_clock(config: ConfigDict) -> None:
         refuse(f"the column-stochastic graph {topology.name}", "use one whose rows sum to one")
     for axis in ("local", "data", "model"):
         if is_wait_free and config.mesh[axis] != 1:
-            refuse(f"config.mesh.{axis}={config.mesh[axis]}", "set it to 1")
+            refuse(f"{setting(f'mesh.{axis}')}={config.mesh[axis]}", "set it to 1")

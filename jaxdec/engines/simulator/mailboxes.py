@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdec._typing import PyTree
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, setting
 from jaxdec.gossip import Gossip, edges, wire
 from jaxdec.gossip.packing import map_leaves
 from jaxdec.topology import Topology
@@ -22,7 +22,7 @@ EMPTY = -1  # Stands for the message of a slot at which none has arrived.
 
 def refuse(what: str, remedy: str, *args: Any, **kwargs: Any) -> NoReturn:
     """Raises the `ConfigError` for something that wait-free workers cannot do."""
-    raise ConfigError(f"config.clock.method='wait_free' does not support {what}; {remedy}")
+    raise ConfigError(f"{setting('clock.method')}='wait_free' does not support {what}; {remedy}")
 
 
 @dataclasses.dataclass(frozen=True)

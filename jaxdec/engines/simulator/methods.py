@@ -32,6 +32,7 @@ from jaxdec.engines.simulator.event_buffer import EventBuffer
 from jaxdec.engines.simulator.mailboxes import refuse
 from jaxdec.engines.simulator.statistics import gap, mean_mixing_matrix, odds
 from jaxdec.engines.simulator.wait_free import WaitFree
+from jaxdec.errors import setting
 from jaxdec.run.build import build as build_run
 from jaxdec.run.logged_loss import Follow, is_followed
 from jaxdec.run.program import Program
@@ -118,7 +119,7 @@ def make(config: ConfigDict, run: Run | None, start: TrainState | None = None) -
         return ReadySimulation(cluster, _steps(config, cluster))
     first = 0 if start is None else int(start.step)
     if name == "wait_free":
-        run = run or refuse("timing without training", "set config.clock.timing_only=False")
+        run = run or refuse("timing without training", f"set {setting('clock.timing_only')}=False")
         return _wait_free(cluster, run, start or run.program.initial_state(), first)
     count = 1 if name == "parameter_server" else n
     replicas: list[Replica] = [TimingOnlyReplica() for _ in range(count)]

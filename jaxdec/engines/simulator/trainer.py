@@ -21,7 +21,7 @@ from jaxdec.engines.simulator.ad_psgd import AdPsgd, Applied
 from jaxdec.engines.simulator.check import apply_preset
 from jaxdec.engines.simulator.statistics import GradientStatistics
 from jaxdec.engines.simulator.wait_free import WaitFree
-from jaxdec.errors import ConfigError, TrainingInterruptedError
+from jaxdec.errors import ConfigError, TrainingInterruptedError, setting
 from jaxdec.loop.device_data import DeviceData
 from jaxdec.loop.divergence import DivergenceTracker
 from jaxdec.loop.lifecycle import start_run
@@ -51,8 +51,9 @@ def train_run(run: Run, folder: storage.Path | None) -> Store:
     config, store = apply_preset(run.config), Store(run, folder)
     if config.clock.method in ("parameter_server", "wait_free") and run.data.draws_in_order:
         raise ConfigError(
-            f"config.clock.method={config.clock.method!r} does not support train as an iterator "
-            "shared by all nodes; pass arrays, an indexable dataset, or jaxdec.each_node(load)"
+            f"{setting('clock.method')}={config.clock.method!r} does not support train as an "
+            "iterator shared by all nodes; pass arrays, an indexable dataset, or "
+            "jaxdec.each_node(load)"
         )
     if config.clock.model_bytes is None:
         config.clock.model_bytes = build.model_bytes(run.program)
@@ -224,7 +225,7 @@ def _check_repeated(repeated: TrainState, context: RunContext) -> None:
             raise ConfigError(
                 f"repeating the simulation in {context.folder} does not give its saved {name}; use "
                 "its loss, initial weights and order of data, or continue in a new workdir with "
-                f"config.restore={remedies.to_restore(context.folder)}"
+                f"{setting('restore')}={remedies.to_restore(context.folder)}"
             )
 
 

@@ -8,7 +8,7 @@ import jax
 import numpy as np
 
 from jaxdec._typing import PyTree
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, setting
 from jaxdec.loop.results import optimizer_states
 from jaxdec.models.adapters.base import is_key
 from jaxdec.models.sharding import shard_locally
@@ -62,7 +62,7 @@ def _row(x: Any, row: int) -> Any:
             is_filled[shard.index[1:]] = True
     if not is_filled.all():
         raise ConfigError(
-            f"a callback asked for node {row}, which config.mesh.model shards over several "
+            f"a callback asked for node {row}, which {setting('mesh.model')} shards over several "
             "processes; use progress.model, or read the node from the result"
         )
     return found

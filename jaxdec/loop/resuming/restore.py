@@ -12,7 +12,7 @@ from jaxdec.config import serialization
 from jaxdec.config.factories import differences, make_schedule
 from jaxdec.data import ranges
 from jaxdec.distributed import hosts
-from jaxdec.errors import ConfigError, warn
+from jaxdec.errors import ConfigError, setting, warn
 from jaxdec.loop.resuming import conversion, node_labels
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
@@ -46,7 +46,7 @@ def locate_source(config: ConfigDict, like: TrainState) -> SourceCheckpoint:
       ConfigError: There is no checkpoint, it has already reached `config.steps`, or it has another
         model or algorithm.
     """
-    folder, step = workdir.split_path(storage.path(config.restore, "config.restore"))
+    folder, step = workdir.split_path(storage.path(config.restore, setting("restore")))
     found = hosts.on_process_0(lambda: _locate(folder, step, config, like), ConfigError)
     return SourceCheckpoint(folder, *found)
 
@@ -54,13 +54,13 @@ def locate_source(config: ConfigDict, like: TrainState) -> SourceCheckpoint:
 def _locate(
     folder: storage.Path, step: int | None, config: ConfigDict, like: TrainState
 ) -> tuple[int, int]:
-    workdir.num_nodes_of(folder, config, may_switch=True)
+    workdir.num_nodes_of(folder, config, setting("restore"), may_switch=True)
     model = {"params": like.params, "statistics": like.statistics}
-    saved = open_compatible(folder, f"config.restore={folder}", config, model, step)
+    saved = open_compatible(folder, f"{setting('restore')}={folder}", config, model, step)
     if saved.step >= config.steps:
         raise ConfigError(
-            f"config.restore={folder} is at step {saved.step} already; set config.steps above that "
-            "step to train further"
+            f"{setting('restore')}={folder} is at step {saved.step} already; set "
+            f"{setting('steps')} above that step to train further"
         )
     if config.algorithm.rescale_momentum:
         _check_rise_of_rate(folder, saved.step, config)
@@ -70,9 +70,9 @@ def _locate(
     new = (each for each in ranges.parse(config.skip_batches) if each not in named)
     if (skip := min(new, default=None)) and skip[0] < saved.step:
         raise ConfigError(
-            f"config.skip_batches={skip} begins before step {saved.step}, where config.restore "
-            "starts; name an earlier checkpoint, as in "
-            f"config.restore={remedies.to_restore(folder)}/checkpoints/STEP"
+            f"{setting('skip_batches')}={skip} begins before step {saved.step}, where "
+            f"{setting('restore')} starts; name an earlier checkpoint, as in "
+            f"{setting('restore')}={remedies.to_restore(folder)}/checkpoints/STEP"
         )
     return saved.step, saved.nodes
 
@@ -82,11 +82,12 @@ def _check_rise_of_rate(folder: storage.Path, step: int, config: ConfigDict) -> 
     before = float(make_schedule(workdir.saved_config(folder, str(folder)))(step - 1))
     if before and (now := float(make_schedule(config)(step))) > _LARGEST_RISE * before:
         problem = (
-            f"config.restore={folder} raises the learning rate from {before:.2g} to {now:.2g}, at "
-            "which algorithm.rescale_momentum=True can diverge; restore an earlier checkpoint"
+            f"{setting('restore')}={folder} raises the learning rate from {before:.2g} to "
+            f"{now:.2g}, at which algorithm.rescale_momentum=True can diverge; restore an earlier "
+            "checkpoint"
         )
         if not config.allow_unstable:
-            raise ConfigError(f"{problem}, or set config.allow_unstable=True")
+            raise ConfigError(f"{problem}, or set {setting('allow_unstable')}=True")
         warn(problem)  # The option may have been set for another reason.
 
 
@@ -106,7 +107,7 @@ def conversion_from(source: SourceCheckpoint, run: Run) -> conversion.Conversion
 
 def _plan(source: SourceCheckpoint, run: Run) -> dict[str, Any]:
     """Returns the fields of the conversion, for JSON."""
-    named = f"config.restore={source.folder}"
+    named = f"{setting('restore')}={source.folder}"
     before = workdir.read_config(source.folder, named)
     before["nodes"] = source.nodes
     arrays = StoredState(source.folder, source.step).arrays(run.program.abstract_state())

@@ -21,7 +21,7 @@ from jaxdec.algorithms.local_updates import LocalStepsState
 from jaxdec.config.settings import Settings
 from jaxdec.distributed import engine_table
 from jaxdec.distributed.engine_table import Feature
-from jaxdec.errors import ConfigError, warn
+from jaxdec.errors import ConfigError, setting, warn
 from jaxdec.gossip import Gossip
 from jaxdec.run.optimizer import optimizer_noise
 from jaxdec.run.optimizer.algorithm import Algorithm, Factory
@@ -222,9 +222,9 @@ def _with_traced_phase(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> 
         raise
     except keywords.MISMATCHES as error:
         remedy = "use gossip(..., every=K), or jnp.where or jnp.take on the keyword step"
-        cause = f"config.engine={settings.engine!r} compiles only one"
+        cause = f"{setting('engine')}={settings.engine!r} compiles only one"
         if settings.traits.is_synchronous:
-            cause = f"that takes more than config.max_executables={settings.max_executables}"
+            cause = f"that takes more than {setting('max_executables')}={settings.max_executables}"
         raise ConfigError(
             "the optimizer uses phase as a Python int, so steps that differ in it need their own "
             f"compiled programs, but {cause}; {remedy}"
@@ -242,15 +242,15 @@ def _check_method(algorithm: Algorithm, gossip: Gossip, params: PyTree) -> None:
         engine_table.require(algorithm.settings.engine, Feature.NODE_COLLECTIVES, what, remedy)
     if algorithm.settings.has_references and any(each.calls.is_coarse for each in traits):
         raise ConfigError(
-            f"config.wire_dtype={gossip.wire_dtype!r} is too coarse for the optimizer's plain "
-            "calls of gossip; use 'int8', or gossip only through algorithms.decentralize"
+            f"{setting('wire_dtype')}={gossip.wire_dtype!r} is too coarse for the optimizer's "
+            "plain calls of gossip; use 'int8', or gossip only through algorithms.decentralize"
         )
     if algorithm.own is not None and algorithm.layout is not None:
         shown = algorithm.layout.show(params)
         _reject_local_steps(state_shapes(algorithm.own(gossip), shown, gossip))
     if algorithm.sync is not None and (found := inner.traits(alone, params, 0).collectives):
         raise ConfigError(
-            f"config.local_steps={algorithm.sync.every} needs an inner optimizer that works "
+            f"{setting('local_steps')}={algorithm.sync.every} needs an inner optimizer that works "
             f"without communication, but the optimizer calls {min(found)}; communicate only "
             "through gossip, or leave out local_steps"
         )

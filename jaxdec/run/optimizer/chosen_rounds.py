@@ -14,7 +14,7 @@ import numpy as np
 
 from jaxdec._typing import PyTree
 from jaxdec.config.settings import Settings
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, setting
 from jaxdec.gossip import Gossip, dynamic_graph
 from jaxdec.topology import Topology
 from jaxdec.xla.calls.watched_step import peek
@@ -124,8 +124,8 @@ class _RecordingGossip(Gossip):
         settings = self.calls.settings
         if topology.column_stochastic and settings.weight_nodes != "equal":
             raise ConfigError(
-                f"config.weight_nodes={settings.weight_nodes!r} cannot be combined with gossip.on "
-                f"{topology.name}; set it to 'equal', or use a doubly stochastic graph"
+                f"{setting('weight_nodes')}={settings.weight_nodes!r} cannot be combined with "
+                f"gossip.on {topology.name}; set it to 'equal', or use a doubly stochastic graph"
             )
         topology = dynamic_graph.balance_by_mass(topology) if settings.has_masses else topology
         return dataclasses.replace(

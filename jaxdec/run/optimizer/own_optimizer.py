@@ -27,7 +27,12 @@ type Optimizer = (
 
 
 def own_algorithm(
-    optimizer: Any, order: str | None = None, *, allreduce: bool = False, delayed: bool = False
+    optimizer: Any,
+    order: str | None = None,
+    *,
+    allreduce: bool = False,
+    delayed: bool = False,
+    argument: str = "optimizer",
 ) -> tuple[str, Callable[[Gossip], optax.GradientTransformationExtraArgs]]:
     """Converts a user's optimizer to a pair (name for `config.algorithm.name`, factory).
 
@@ -40,6 +45,7 @@ def own_algorithm(
         or after it ("atc", adapt then combine). None means "awc". See `algorithms.decentralize`.
       allreduce: Whether an optax transform gets the mean gradient, in place of gossip.
       delayed: Whether that is the mean gradient of the previous step.
+      argument: The argument of `fit` that held the optimizer, for error messages.
 
     Raises:
       ConfigError: `optimizer` has another type, or is a transform that already gossips.
@@ -50,8 +56,8 @@ def own_algorithm(
         )
         if _gossips(optimizer):
             raise ConfigError(
-                "optimizer gossips already, and fit would add gossip again; pass the plain optax "
-                "transform, or a function: optimizer=lambda gossip: ..."
+                f"{argument} gossips already, and fit would add gossip again; pass the plain optax "
+                f"transform, or a function: {argument}=lambda gossip: ..."
             )
         if allreduce:
             wrapper = algorithms.delayed_allreduce if delayed else data_parallel
@@ -64,7 +70,7 @@ def own_algorithm(
         )
     if not callable(optimizer):
         raise ConfigError(
-            "optimizer must be an optax transform such as optax.adamw(1e-3), the name of an "
+            f"{argument} must be an optax transform such as optax.adamw(1e-3), the name of an "
             f"algorithm, or a function from a Gossip to a transform; got {optimizer!r}"
         )
     return factories.OWN, functools.partial(_from_factory, optimizer)

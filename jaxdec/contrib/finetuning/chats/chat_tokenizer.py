@@ -14,7 +14,7 @@ from jaxdec.contrib.finetuning.chats.chat_template import ChatTemplate, Messages
 from jaxdec.data.huggingface import Repository
 from jaxdec.data.packing import Tokens
 from jaxdec.data.pieces import PIECE, cut
-from jaxdec.errors import DataError
+from jaxdec.errors import DataError, spelled
 
 # The usual names of an end token, for a tokenizer.json that comes without a config.
 _END_TOKENS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[EOS]")
@@ -51,8 +51,8 @@ class ChatTokenizer:
         self._name, path = repository.name, repository.file("tokenizer.json")
         if path is None:
             raise DataError(
-                f"pretrained={self._name!r} has no tokenizer.json; write one with transformers' "
-                "AutoTokenizer.save_pretrained"
+                f"{spelled('pretrained')}={self._name!r} has no tokenizer.json; write one with "
+                "transformers' AutoTokenizer.save_pretrained"
             )
         try:
             self._tokenizer = tokenizers.Tokenizer.from_file(str(path))
@@ -107,7 +107,7 @@ class ChatTokenizer:
         """
         if self._eos is None:
             raise ValueError(
-                f"pretrained={self._name!r} names no end token; set eos_token in its "
+                f"{spelled('pretrained')}={self._name!r} names no end token; set eos_token in its "
                 "tokenizer_config.json"
             )
         text = prompt + completion
@@ -128,16 +128,16 @@ class ChatTokenizer:
         """
         if not self.templates:
             raise ValueError(
-                f'pretrained={self._name!r} has no chat template for "messages"; use an '
-                'instruction-tuned model, or records with "prompt" and "completion"'
+                f'{spelled("pretrained")}={self._name!r} has no chat template for "messages"; '
+                'use an instruction-tuned model, or records with "prompt" and "completion"'
             )
         variables = dict(variables)
         has_tools = variables.get("tools") is not None and "tool_use" in self.templates
         name = variables.pop("chat_template", None) or ("tool_use" if has_tools else "default")
         if name not in self.templates:
             raise ValueError(
-                f"pretrained={self._name!r} has no chat template named {name!r:.60}; choose one "
-                f'as "chat_template" in chat_template_kwargs; '
+                f"{spelled('pretrained')}={self._name!r} has no chat template named {name!r:.60}; "
+                'choose one as "chat_template" in chat_template_kwargs; '
                 f"{errors.suggestion(name, self.templates)}"
             )
         whole, parts = self.templates[name].apply(messages, variables, notes, splits=splits)
@@ -183,7 +183,7 @@ class ChatTokenizer:
         if end := after or _listed(self._eos) or sorted(usual)[:1]:
             return before, end
         raise DataError(
-            f"pretrained={self._name!r} names no end token; set eos_token in its "
+            f"{spelled('pretrained')}={self._name!r} names no end token; set eos_token in its "
             "tokenizer_config.json"
         )
 

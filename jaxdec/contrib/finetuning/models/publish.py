@@ -17,7 +17,7 @@ from jaxdec.contrib.finetuning.chats.chat_tokenizer import ChatTokenizer
 from jaxdec.contrib.finetuning.models import families, from_scratch, pretrained, tensors
 from jaxdec.data import huggingface
 from jaxdec.data.text import token_files
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, setting
 from jaxdec.models.adapters.base import by_name
 from jaxdec.models.adapters.flax_nnx import FrozenParam
 from jaxdec.models.gpt import Gpt, Origin
@@ -71,7 +71,7 @@ def files(
     if not isinstance(model, Gpt) or model.origin is None:
         raise ConfigError(
             f"{format=} needs a model from jaxdec.models.from_pretrained or "
-            f"config.model.pretrained, not this {type(model).__name__}; leave out the format"
+            f"{setting('model.pretrained')}, not this {type(model).__name__}; leave out the format"
         )
     origin = model.origin
     _check_structure(model, pretrained.reopen(origin), origin.name, format)

@@ -9,7 +9,7 @@ import jax
 from jaxdec import data
 from jaxdec.data import prefetch, sources
 from jaxdec.data.dataset import NodeBatches, StepsPlan
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, setting
 from jaxdec.run.run_data import RunData
 
 _ENDLESS = sys.maxsize // 2**20  # A peer may take any number of steps.
@@ -47,7 +47,7 @@ def examples_of(run_data: RunData) -> int:
         return len(own)
     if run_data.settings.config.outer.weights == "examples":
         raise ConfigError(
-            "config.outer.weights='examples' counts each peer's examples, but train is an "
+            f"{setting('outer.weights')}='examples' counts each peer's examples, but train is an "
             "iterator; pass arrays or an indexable dataset, or use 'equal'"
         )
     return 0

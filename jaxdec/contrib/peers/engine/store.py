@@ -12,7 +12,7 @@ from jaxdec.contrib.peers.engine.batches import examples_of
 from jaxdec.contrib.peers.engine.replica import LARGE_BYTES
 from jaxdec.contrib.peers.protocol import options
 from jaxdec.contrib.peers.protocol.peer import Peer
-from jaxdec.errors import ConfigError
+from jaxdec.errors import ConfigError, flag, setting
 from jaxdec.loop.lifecycle import console_for
 from jaxdec.loop.resuming import restore
 from jaxdec.loop.store import Note, StartingPoint, Store
@@ -105,8 +105,8 @@ def _check_dtype(run: Run) -> None:
     if run.config.scale_float16_loss and precision.uses_float16(run.program.objective):
         raise ConfigError(
             "the model's dtype is float16, but peers do not scale the loss, so small gradients "
-            "would become zero; use float32 (--config.model.dtype=float32) or bfloat16, or scale "
-            "the loss yourself and set config.scale_float16_loss=False"
+            f"would become zero; use float32 ({flag(setting('model.dtype'))}=float32) or bfloat16, "
+            f"or scale the loss yourself and set {setting('scale_float16_loss')}=False"
         )
 
 
@@ -115,5 +115,6 @@ def _check_unfinished(run: Run, peer: Peer) -> None:
     if peer.is_late and run.settings.check_workdir:
         raise ConfigError(
             f"the run {peer.options.run!r} on the hub has already ended; to train another, set "
-            f"{options.RUN} to a new name, or to get its model, set config.check_workdir=False"
+            f"{options.RUN} to a new name, or to get its model, set "
+            f"{setting('check_workdir')}=False"
         )
