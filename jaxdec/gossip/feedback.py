@@ -67,7 +67,7 @@ def mean(
         in_buckets = functools.partial(_in_buckets, axes)
         means, new = on_shards(in_buckets, lambda *same: same, weight, gradients, errors)
     else:
-        hops = streams.early()(_send), _average, streams.early()(_answer)
+        hops = streams.early()(_send_to_owners), _average, streams.early()(_send_means_to_all)
         before = [functools.partial(f, axes) for f in (_begin, *hops)]
         last = functools.partial(_finish, axes)
         trees = gradients, errors, after
@@ -102,7 +102,8 @@ def _in_buckets(
     if lax.axis_size(axes) == 1:
         return gradients, errors
     share, wide = _share(axes, weight), list(map(_widen, gradients))
-    steps = [functools.partial(f, axes) for f in (_encode, _send, _average, _answer, _decode)]
+    parts = _encode, _send_to_owners, _average, _send_means_to_all, _decode
+    steps = [functools.partial(f, axes) for f in parts]
     buckets = -(-sum(x.size for x in wide) // _BUCKET)
     means, lost = [], []
     for bucket in partition_leaves(wide, buckets, cuts_leaves=False):
@@ -172,7 +173,7 @@ def _encode(
     return _AllReduceStages(share, agreed, sent, [], rows.pack_messages(sent, spare))
 
 
-def _send(
+def _send_to_owners(
     axes: str | Axes, spare: Sequence[Axes], own: _AllReduceStages, *lists: Arrays
 ) -> _AllReduceStages:
     del spare, lists
@@ -185,11 +186,11 @@ def _average(
     """Averages row j of each array on node j."""
     received = zip(rows.unpack_messages(own.message, own.sent, spare), lists[0], strict=True)
     exact = [_decode_rows(*each, lax.axis_size(axes)).mean(0, keepdims=True) for each in received]
-    answers = [slices.encode_rows(x, _INT4)[0] for x in exact]
-    return own._replace(exact=exact, message=rows.pack_messages(answers, spare))
+    rounded = [slices.encode_rows(x, _INT4)[0] for x in exact]
+    return own._replace(exact=exact, message=rows.pack_messages(rounded, spare))
 
 
-def _answer(
+def _send_means_to_all(
     axes: str | Axes, spare: Sequence[Axes], own: _AllReduceStages, *lists: Arrays
 ) -> _AllReduceStages:
     del spare, lists

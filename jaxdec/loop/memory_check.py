@@ -13,7 +13,7 @@ from jaxdec.run import device_memory, execution
 from jaxdec.run.run import Run
 from jaxdec.xla.simulation.per_node import SimulatedFunction
 
-_COPIES = 3  # Of the state, which a step may hold however few nodes it computes at once.
+_STATE_COPIES = 3  # A step may hold this many, however few nodes it computes at once.
 
 
 def check(
@@ -30,15 +30,15 @@ def check(
       DeviceMemoryError: A step does not fit, however few nodes are computed at once.
     """
     limit, sizes = device_memory.limit() or math.inf, _group_sizes(run)
-    fixed = tree_bytes(run.program.abstract_state()) * sizes[0] // run.settings.nodes
-    if fixed > limit:
+    state_bytes = tree_bytes(run.program.abstract_state()) * sizes[0] // run.settings.nodes
+    if state_bytes > limit:
         sizes = sizes[:1]
     elif group in sizes:
         sizes = sizes[sizes.index(group) :]
-    per_node = 0.0  # The least that a node's activations take, as far as that is known.
+    activation_bytes_per_node = 0.0  # A lower bound, from the latest group that did not fit.
     for size in sizes:
         is_last = size == sizes[-1]
-        if not is_last and fixed + size * per_node > limit:
+        if not is_last and state_bytes + size * activation_bytes_per_node > limit:
             continue
         try:
             grouped = _in_groups(run, size)
@@ -49,7 +49,8 @@ def check(
             continue
         if needed <= limit:
             break
-        per_node = (needed - _COPIES * fixed) / size
+        activation_bytes = needed - _STATE_COPIES * state_bytes
+        activation_bytes_per_node = activation_bytes / size
     device_memory.check(grouped.program, size=needed)
     return grouped, loop
 
@@ -57,9 +58,9 @@ def check(
 def _group_sizes(run: Run) -> list[int]:
     """Returns how many nodes a device may compute at once, in descending order."""
     program, nodes = run.program, run.program.placement.nodes_per_device
-    is_free = program.placement.vmapped is None and jax.process_count() == 1
-    is_free &= "node_by_node" not in run.settings.disable_passes
-    if not is_free or program.objective.spans_nodes:
+    may_take_turns = program.placement.vmapped is None and jax.process_count() == 1
+    may_take_turns &= "node_by_node" not in run.settings.disable_passes
+    if not may_take_turns or program.objective.spans_nodes:
         return [nodes]
     return [size for size in range(nodes, 0, -1) if nodes % size == 0]
 
