@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 from ml_collections import ConfigDict
 
 from jaxdec import storage
-from jaxdec.contrib.peers import protocol
 from jaxdec.distributed import engine_table, script
 from jaxdec.distributed.world import World
 from jaxdec.loop.store import Store
@@ -33,6 +32,8 @@ def connected(
 ) -> Iterator[Processes]:
     """Yields the processes that train the run of `config`. A peer belongs to no job."""
     if engine_table.row(config.engine).uses_hub:
+        from jaxdec.contrib.peers import protocol
+
         protocol.check_installed()
         from jaxdec.contrib.peers.engine import trainer
 

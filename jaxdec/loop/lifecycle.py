@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
+from etils import epy
 from rich.console import Console
 
 from jaxdec import storage
@@ -14,7 +15,7 @@ from jaxdec.algorithms import scaling
 from jaxdec.config import factories, ignored, stable_graphs
 from jaxdec.config.settings import Settings
 from jaxdec.console import is_silenced, screen
-from jaxdec.contrib.finetuning import tuning_checks
+from jaxdec.data import packing
 from jaxdec.errors import ConfigError, setting, warn, warn_on_failure
 from jaxdec.loop import divergence, earlier_history, idle_devices, introduction, messages, rescoring
 from jaxdec.loop.data_order import DataOrder
@@ -47,6 +48,9 @@ from jaxdec.run.run import Run
 from jaxdec.workdir import best, workdir
 from jaxdec.workdir.checkpoint import Checkpoints
 from jaxdec.xla.calls import determinism
+
+with epy.lazy_imports():
+    from jaxdec.contrib.finetuning import tuning_checks
 
 # Accuracy suffers if Adam's second moment averages over fewer labels than this.
 FEW = 2000
@@ -171,7 +175,8 @@ def _introduction(run: Run, folder: storage.Path | None) -> Iterator[str]:
         yield f"pretrained: {origin.name} at {origin.revision[:8]}, {adapters}, {dtypes}"
     if report := getattr(run.data.dataset.train, "report", None):
         yield f"data: {report}"
-    if advice := tuning_checks.repetition(run.data):
+    is_conversations = packing.rows_of(run.data.dataset.train) is not None
+    if is_conversations and (advice := tuning_checks.repetition(run.data)):
         yield advice
     if isinstance(run.task.model, Gpt):
         batch = run.program.abstract_batch()

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
+from etils import epy
 
 from jaxdec.config.settings import Settings
-from jaxdec.contrib.finetuning import tuning_checks
 from jaxdec.data.normalize import named_arrays
 from jaxdec.distributed import job_file
 from jaxdec.distributed.placement import to_host
@@ -26,6 +26,9 @@ from jaxdec.run.evaluation.evaluate import Evaluation
 from jaxdec.run.run_traffic import Traffic
 from jaxdec.workdir import array_names, recalibrated
 from jaxdec.workdir.state import TrainState
+
+with epy.lazy_imports():
+    from jaxdec.contrib.finetuning import tuning_checks
 
 Entries = list[dict[str, list[float]]]
 
@@ -138,8 +141,9 @@ class Reporter:
         bad_columns = functools.partial(_bad_columns, context, self.step)
         self.failures = DivergenceTracker(run.program, context.non_finite, bad_columns)
         self._started: Callable[[], dict[str, np.ndarray]] | None = None
-        with device_memory.explaining_evaluation(run.evaluator):
-            tuning_checks.print_first_loss(context, self._evaluation)
+        if run.program.origin:
+            with device_memory.explaining_evaluation(run.evaluator):
+                tuning_checks.print_first_loss(context, self._evaluation)
 
     def advance(self, steps: int = 1) -> None:
         """Counts completed steps, and works out whether they make a log, evaluation or save due."""

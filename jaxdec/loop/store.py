@@ -6,8 +6,9 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from etils import epy
+
 from jaxdec import storage
-from jaxdec.contrib.finetuning import tuning_checks
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError, flag, setting
 from jaxdec.identity import saved as fingerprint
 from jaxdec.loop import data_order, model_checks, scoring_changes
@@ -32,6 +33,9 @@ from jaxdec.workdir.checkpoint import (
 from jaxdec.workdir.state import TrainState
 from jaxdec.workdir.stored import Saved
 from jaxdec.xla.calls import determinism
+
+with epy.lazy_imports():
+    from jaxdec.contrib.finetuning import tuning_checks
 
 Note = Callable[[str], None]
 
@@ -101,7 +105,7 @@ class Store:
                 self._check_position(self._position(self._open_source(self.source)))
         continued = [folder, self.source and self.source.folder]
         model_checks.check(self.run, [each for each in continued if each is not None])
-        if tokens := tuning_checks.untrained_tokens(self.run):
+        if self.run.program.origin and (tokens := tuning_checks.untrained_tokens(self.run)):
             tuning_checks.refuse_untrained(tokens, self.run.program, has_begun=not self.is_new)
         if folder is None:
             yield False

@@ -6,12 +6,12 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from etils import epy
 from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec.config import task
 from jaxdec.config.task import OBJECTS
-from jaxdec.contrib.finetuning.models import pretrained
 from jaxdec.data.sources import EachNode
 from jaxdec.errors import ConfigError
 from jaxdec.loop.results import model_files, optimizer_states
@@ -31,6 +31,9 @@ from jaxdec.workdir.stored import StoredState
 from jaxdec.workdir.stored_arrays import mean_of
 from jaxdec.workdir.workdir import saved_config, split_path
 from jaxdec.xla.calls import meshless
+
+with epy.lazy_imports():
+    from jaxdec.contrib.finetuning.models import pretrained
 
 
 @meshless.entry_point

@@ -33,7 +33,8 @@ def untrained_tokens(run: Run) -> list[str]:
       ConfigError: The model has no embedding at all for a token.
     """
     rows = packing.rows_of(run.data.dataset.train)
-    if rows is None or run.program.origin is None:
+    assert run.program.origin is not None
+    if rows is None:
         return []
     found: set[int] = set()
     frozen = by_name(run.program.model.frozen)
@@ -112,7 +113,7 @@ def print_first_loss(context: RunContext, evaluation: Evaluation) -> None:
     It is not recorded, so callbacks and a resumed run never take it for an evaluation.
     """
     run, state = context.run, context.state
-    if run.program.origin is None or int(state.step) > 0:
+    if int(state.step) > 0:
         return
     scores = evaluation(state.params, state.statistics, 0, run.program.node_weights(state))
     losses = {name.removeprefix("eval/"): x for name, x in scores.items() if name.endswith("/loss")}
@@ -123,8 +124,7 @@ def print_first_loss(context: RunContext, evaluation: Evaluation) -> None:
 def repetition(run_data: RunData) -> str | None:
     """Returns advice if the run would pass over its packed rows so often that it memorizes them."""
     settings, train = run_data.settings, run_data.dataset.train
-    if train is None or packing.rows_of(train) is None:
-        return None
+    assert train is not None
     if (passes := settings.steps * settings.batch_size / len(train)) <= MANY_PASSES:
         return None
     steps, sync = max(1, 3 * len(train) // settings.batch_size), settings.sync

@@ -16,7 +16,6 @@ from ml_collections import ConfigDict
 
 from jaxdec import data, storage
 from jaxdec._typing import PyTree
-from jaxdec.contrib.finetuning.models import publish
 from jaxdec.data.text import token_files
 from jaxdec.errors import ConfigError, warn
 from jaxdec.models import pure, stored_weights
@@ -26,6 +25,8 @@ from jaxdec.xla.platforms import host_device
 
 with epy.lazy_imports():
     import orbax.checkpoint as ocp
+
+    from jaxdec.contrib.finetuning.models import publish
 
 DESCRIPTION = "jaxdec.json"  # A file in an Orbax folder, or a key of a safetensors file's metadata.
 
@@ -37,7 +38,8 @@ def check_destination(
     merge_onto: str | None = None,
 ) -> None:
     """Raises a `ConfigError` if `out` exists, an option is unknown, or a package is missing."""
-    publish.check_options(format, dtype, merge_onto)
+    if any(option is not None for option in (format, dtype, merge_onto)):
+        publish.check_options(format, dtype, merge_onto)
     if retried(f"looking for {out}", out.exists):
         raise ConfigError(f"{out} exists; choose another path")
     if format is None and out.suffix != ".safetensors":

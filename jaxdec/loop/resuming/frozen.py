@@ -9,7 +9,6 @@ from etils import epy
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
-from jaxdec.contrib.finetuning.models import pretrained
 from jaxdec.distributed import hosts
 from jaxdec.errors import CheckpointError
 from jaxdec.models.adapters.base import is_key
@@ -25,6 +24,8 @@ from jaxdec.workdir.stored_arrays import place
 
 with epy.lazy_imports():
     import orbax.checkpoint as ocp
+
+    from jaxdec.contrib.finetuning.models import pretrained
 
 
 def save(program: Program, folder: storage.Path) -> None:
