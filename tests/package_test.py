@@ -37,6 +37,24 @@ print(loaded())
 
 
 @pytest.mark.slow
+def test_an_ordinary_run_imports_nothing_from_contrib(tmp_path):
+    code = """
+import sys
+import jaxdec, numpy as np
+w, loss = {"w": np.ones(2, "f")}, lambda p, x: (x @ p["w"]).mean()
+rows = np.ones((128, 2), "f")
+for _ in range(2):  # The second call finds the finished run.
+    jaxdec.fit(w, loss, train=rows, test=rows, steps=2, workdir="run", verbose=False)
+jaxdec.load("run", w).export("model")
+print([x for x in sys.modules if x.startswith("jaxdec.contrib")])
+print(jaxdec.models.from_pretrained.__module__ in sys.modules)
+"""
+    command = [sys.executable, "-c", code]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.stdout.splitlines() == ["[]", "True"], done.stderr
+
+
+@pytest.mark.slow
 def test_nodes_and_the_transforms_import_only_the_documented_packages():
     code = """
 import builtins, sys
