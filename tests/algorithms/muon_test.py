@@ -10,8 +10,8 @@ import pytest
 from flax import nnx
 
 import jaxdec
-from jaxdec.contrib.finetuning.models.lora import LoraAdapter
 from jaxdec.models.adapters.base import by_name
+from jaxdec.models.lora import LoraAdapter
 from jaxdec.run.build import build
 from jaxdec.xla.tracing.jaxprs import walk
 from tests.references.algorithms import orthogonalized

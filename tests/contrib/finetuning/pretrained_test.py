@@ -5,6 +5,7 @@ tests/interop compares the logits with those of transformers.
 
 import json
 import pathlib
+import pickle
 
 import jax
 import numpy as np
@@ -12,12 +13,11 @@ import pytest
 from flax import nnx
 
 import jaxdec
-from jaxdec.contrib.finetuning.models import lora
 from jaxdec.data import packing
 from jaxdec.data.packing import Tokens
 from jaxdec.errors import ConfigError
 from jaxdec.loop.results import model_files
-from jaxdec.models import Gpt, attention, blocked_attention, from_pretrained, take_apart
+from jaxdec.models import Gpt, attention, blocked_attention, from_pretrained, lora, take_apart
 from jaxdec.xla.tracing.jaxprs import jaxprs_of
 from tests.support import tiny_llama
 
@@ -178,3 +178,10 @@ def test_an_adapter_ignores_its_own_config_and_can_get_another_base_model(tmp_pa
     assert other in (tmp_path / "next" / "adapter_config.json").read_text()
     with pytest.raises(ConfigError, match="needs an adapter"):
         from_pretrained(other, base=other)
+
+
+@pytest.mark.parametrize("name", ["LoraAdapter", "LoraLinear", "StackedLoraParam"])
+def test_the_layers_are_where_pickled_results_look_for_them(name):
+    assert issubclass(
+        pickle.loads(f"cjaxdec.models.lora\n{name}\n.".encode()), nnx.Module | nnx.Param
+    )

@@ -11,9 +11,10 @@ from jax.typing import DTypeLike
 
 from jaxdec import storage
 from jaxdec._typing import PyTree
-from jaxdec.contrib.finetuning.models import families, lora, peft_adapter, quantization, tensors
+from jaxdec.contrib.finetuning.models import families, peft_adapter, quantization, tensors
 from jaxdec.data import huggingface
 from jaxdec.errors import ConfigError
+from jaxdec.models import lora
 from jaxdec.models.adapters.base import by_name
 from jaxdec.models.adapters.flax_nnx import FrozenParam
 from jaxdec.models.gpt import Gpt, Origin

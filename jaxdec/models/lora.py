@@ -1,15 +1,21 @@
-"""Low-rank adaptation (LoRA, arXiv 2106.09685) of the linear layers of a `Gpt`."""
+"""Low-rank adaptation (LoRA, arXiv 2106.09685) of the linear layers of a `Gpt`.
+
+Pickled models and results name these layers by this path, so they are not in `contrib/`.
+"""
 
 from collections.abc import Sequence
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from etils import epy
 from flax import nnx
 
-from jaxdec.contrib.finetuning.models import quantization
 from jaxdec.models.gpt import qkv_order
 from jaxdec.models.node_mesh import StackedParam
+
+with epy.lazy_imports():
+    from jaxdec.contrib.finetuning.models import quantization
 
 
 class StackedLoraParam(StackedParam, nnx.LoRAParam):
