@@ -553,7 +553,7 @@ def _task_and_data(
         return task, task.train, factories.make_partition(config, task.train)
     if own is None:
         note = functools.partial(screen(quiet=jax.process_index() > 0).print, soft_wrap=True)
-        train = task.train
+        train: Any = task.train
         if labels is not None and isinstance(train, Shards):
             train = train.matched(labels)
         own = sources.UserData(

@@ -78,7 +78,7 @@ class RunData:
         if not dataset.is_stream and len(self.own_nodes) < settings.nodes:
             return None
         own = [x for name, x in self.named_sources().items() if name.startswith("train")]
-        lengths = [
+        lengths: list[Any] = [
             known_length(x.source)
             if isinstance(x, sources.Stream)
             else len(x) / settings.node_batch_size
