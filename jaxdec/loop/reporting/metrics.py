@@ -250,8 +250,7 @@ class RunLog:
         with as_checkpoint_error(f"writing {self._folder}"):
             self._mirror = self._outputs.enter_context(storage.Mirror(self._folder))
             path = self._mirror.folder / "metrics.jsonl"
-            if self.history or path.exists():
-                write_records(path, self.history)
+            write_records(path, self.history)
             # Unbuffered, so that a write fails at its own step, and closing does not repeat it.
             self._file, self._events = (
                 self._outputs.enter_context(open(each, "ab", buffering=0))  # noqa: SIM115
