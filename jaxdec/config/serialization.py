@@ -143,19 +143,15 @@ def read(saved: Fields, folder: storage.Path | None = None) -> Fields:
       >>> read({"nodes": 4, "topology": {"name": "ring"}})["topology"]["lazy"]
       False
     """
-    record = saved.get(RECORD, {"format": 1})
-    if record["format"] > FORMAT:
-        raise ValueError(
-            f"its config has format {record['format']}, from a newer jaxdec; upgrade jaxdec"
-        )
+    if (number := saved.get(RECORD, {}).get("format", FORMAT)) > FORMAT:
+        raise ValueError(f"its config has format {number}, from a newer jaxdec; upgrade jaxdec")
     fields = migration.upgraded(saved, folder)
-    if record["format"] > 1:
-        known = {*default_fields(), *record["own_fields"]}
-        if unknown := sorted(x for x in fields.keys() - known if not x.startswith(task.SHADOWED)):
-            raise ValueError(
-                f"its config has {unknown[0]}={fields[unknown[0]]!r}, a field of a newer jaxdec; "
-                "upgrade jaxdec"
-            )
+    known = {*default_fields(), *migration.own_fields(saved)}
+    if unknown := sorted(x for x in fields.keys() - known if not x.startswith(task.SHADOWED)):
+        raise ValueError(
+            f"its config has {unknown[0]}={fields[unknown[0]]!r}, a field of a newer jaxdec; "
+            "upgrade jaxdec"
+        )
     if fields["task.file"] not in (None, task.OBJECTS) and fields["task.source"] is None:
         # A run would execute that file without asking for trust.
         raise ValueError(f"its config has task.file={fields['task.file']!r} but lacks task.source")

@@ -2,9 +2,6 @@
 
 import ast
 import hashlib
-from collections.abc import Callable
-
-Parse = Callable[[str], ast.Module]
 
 
 def parse(source: str) -> ast.Module:

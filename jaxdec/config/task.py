@@ -247,7 +247,7 @@ def own_arguments(config: ConfigDict, group: str) -> dict[str, Any]:
     }
 
 
-def label(fields: dict[str, Any], parse: syntax.Parse = syntax.parse) -> str | None:
+def label(fields: dict[str, Any]) -> str | None:
     """Returns an identifier for a saved task: its file name and a hash of its code.
 
     The hash ignores comments and docstrings. It also ignores the file's functions `get_config` and
@@ -259,12 +259,12 @@ def label(fields: dict[str, Any], parse: syntax.Parse = syntax.parse) -> str | N
     """
     if fields["source"] is None:
         return fields["file"]
-    return f"{pathlib.Path(fields['file'] or _UNNAMED).name} ({_digest(fields['source'], parse)})"
+    return f"{pathlib.Path(fields['file'] or _UNNAMED).name} ({_digest(fields['source'])})"
 
 
 @functools.lru_cache(256)
-def _digest(source: str, parse: syntax.Parse) -> str:
-    tree = parse(source)
+def _digest(source: str) -> str:
+    tree = syntax.parse(source)
     others = ("get_config", "sweep")
     tree.body = [each for each in tree.body if getattr(each, "name", None) not in others]
     return syntax.digest(tree)

@@ -39,24 +39,19 @@ class _Statement(NamedTuple):
     is_reflective: bool
 
 
-def digest(
-    fields: Mapping[str, Any],
-    modules: Mapping[str, str] | None = None,
-    parse: syntax.Parse = syntax.parse,
-) -> str | None:
+def digest(fields: Mapping[str, Any], modules: Mapping[str, str] | None = None) -> str | None:
     """Returns a hash of the code that a run uses, or None if it uses none.
 
     Args:
       fields: The run's config, as nested dicts.
       modules: The source of each of the user's modules that its config file imports. With them,
         the hash also covers other packages that are imported only for their effects.
-      parse: Returns the part of a file that counts.
     """
     if fields["task"]["source"] is None:
         return None
     own = dict(sorted((modules or {}).items()))
     sources = fields["task"]["source"], *own.values()
-    texts = _used(sources, frozenset(_roots(fields)), frozenset(own), parse)
+    texts = _used(sources, frozenset(_roots(fields)), frozenset(own))
     if modules is not None:
         texts = texts + _plugins(sources, frozenset(own))
     return hashlib.sha256("\n".join(texts).encode()).hexdigest()[:8] if texts else None
@@ -91,10 +86,8 @@ def _held_classes(fields: Mapping[str, Any]) -> set[str]:
 
 
 @functools.lru_cache(256)
-def _used(
-    sources: Sequence[str], roots: frozenset[str], modules: frozenset[str], parse: syntax.Parse
-) -> list[str]:
-    statements = [x for source in sources for x in _statements(source, parse)]
+def _used(sources: Sequence[str], roots: frozenset[str], modules: frozenset[str]) -> list[str]:
+    statements = [x for source in sources for x in _statements(source)]
     module_names = {name.rpartition(".")[2] for name in modules}
     imports = [x for x in statements if x.text.startswith(("import ", "from "))]
     for each in imports:  # A module may be imported under another name.
@@ -119,9 +112,9 @@ def _plugins(sources: Sequence[str], modules: frozenset[str]) -> list[str]:
 
 
 @functools.lru_cache(256)
-def _statements(source: str, parse: syntax.Parse) -> list[_Statement]:
+def _statements(source: str) -> list[_Statement]:
     found = []
-    for node in _one_name_per_import(parse(source).body):
+    for node in _one_name_per_import(syntax.parse(source).body):
         nodes, text = list(ast.walk(node)), ast.unparse(node)
         registers = any(_called(x) == "register" for x in nodes)
         if text.startswith("if __name__ == '__main__':"):

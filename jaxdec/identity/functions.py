@@ -23,11 +23,6 @@ def state(before: Description, after: Description) -> set[str]:
     return set(map(key, changed | added | {(*x[:-1], _ADDED) for x in added}))
 
 
-def left_out(saved: Stored, now: Description) -> set[str]:
-    """Returns the `state` for a record that does not list it, but has left out its values."""
-    return {key(x) for x in now if key(x) not in saved and x[-1] != used_objects.KEYS}
-
-
 def without(description: Description, keys: Collection[str]) -> Description:
     """Leaves out some paths, and all below them. The root always stays."""
     found: Description = {}

@@ -10,7 +10,7 @@ from jaxdec import storage
 from jaxdec.config import task, used_code
 from jaxdec.config.user_modules import imported, loaded_modules
 from jaxdec.errors import ConfigError, flag, setting
-from jaxdec.migration import digests as migration
+from jaxdec.migration.runs import has_other_digests
 from jaxdec.workdir import workdir
 from jaxdec.workdir.checkpoint import is_saved
 
@@ -48,7 +48,7 @@ class Code:
     def of_workdir(self, fields: Mapping[str, Any], folder: storage.Path) -> str | None:
         """Returns the digest of the code with which the run in a workdir began."""
         modules = self.modules(fields)
-        before = self._recorded(fields, folder, modules)
+        before = _recorded(folder)
         is_same = all(before[x] == _digest(x, modules[x]) for x in modules.keys() & before.keys())
         return self.of_config(fields) if is_same else before.get(USED, "unknown")
 
@@ -57,18 +57,12 @@ class Code:
         hidden = {name: _digest(name, source) for name, source in self._hidden(fields).items()}
         return hidden | {USED: self.of_config(fields)}
 
-    def saved_digests(self, fields: Mapping[str, Any], folder: storage.Path) -> dict[str, Any]:
-        """Returns `digests` for when the run in a workdir began, as far as the workdir tells."""
-        before = self._recorded(fields, folder, self._hidden(fields))
-        is_known = self.modules(fields).keys() <= before.keys()
-        return before | {USED: self.of_workdir(fields, folder) if is_known else None}
-
     def record(self, fields: Mapping[str, Any], folder: storage.Path) -> list[str]:
         """Notes the modules in the workdir of a run that `of_workdir` has matched, or of a new one.
 
         Returns the changed modules that no import statement reveals, such as those of `importlib`.
         """
-        before = self._recorded(fields, folder, self._hidden(fields)) if is_saved(folder) else {}
+        before = _recorded(folder) if is_saved(folder) else {}
         known = {name: _digest(name, source) for name, source in self.modules(fields).items()}
         others = self.digests(fields)
         now = others | before | known | {USED: others[USED]}
@@ -80,14 +74,13 @@ class Code:
 
     def check(self, config: ConfigDict, folder: storage.Path) -> None:
         """Refuses to train a sweep's run with other modules than the sweep has recorded for it."""
-        if not (config.check_workdir and workdir.read_or_empty(folder / FILE)):
+        if not (before := config.check_workdir and _recorded(folder)):
             return
         if config.task.source is not None:
             task.execute_stored(config)  # Only then can its modules be found.
         sources = self._hidden(config)
         if self.of_workdir(config, folder) != self.of_config(config):
             sources |= self.modules(config)
-        before = self._recorded(config, folder, sources)
         if changed := [x for x in sources if x in before and before[x] != _digest(x, sources[x])]:
             raise ConfigError(
                 f"{flag('workdir')}={folder} belongs to a sweep with other code in "
@@ -100,18 +93,9 @@ class Code:
             name: source for name, _, source in loaded_modules() if name not in self.modules(fields)
         }
 
-    def _recorded(
-        self, fields: Mapping[str, Any], folder: storage.Path, sources: Mapping[str, str]
-    ) -> dict[str, Any]:
-        """Reads a workdir's digests. Those of unchanged `sources` and runs get today's form."""
-        recorded = workdir.read_or_empty(folder / FILE)
-        for name in sources.keys() & recorded.keys():
-            now = _digest(name, sources[name])
-            if recorded[name] != now and recorded[name] in migration.of_module(name, sources[name]):
-                recorded[name] = now
-        if USED in recorded and recorded[USED] in migration.of_run(fields, self.modules(fields)):
-            recorded[USED] = self.of_config(fields)
-        return recorded
+
+def _recorded(folder: storage.Path) -> dict[str, Any]:
+    return {} if has_other_digests(folder) else workdir.read_or_empty(folder / FILE)
 
 
 @functools.cache

@@ -27,8 +27,7 @@ from jaxdec.topology import Topology, blocks
 Part = Literal["training", "frozen", "test data", "evaluation", "metrics", "weights", "precision"]
 Code = dict[Part, dict[str, Description]]
 SCORING = ("test data", "evaluation", "metrics")  # The parts on which training does not depend.
-# See `Identity.rules`. Version 0 averaged every metric over batches, and version 1 some.
-RULES = 2
+RULES = 2  # See `Identity.rules`.
 
 _OPTIONS = ("enable_x64", "default_prng_impl", "threefry_partitionable", "random_seed_offset")
 _PRECISION = "jax_default_matmul_precision"
@@ -42,7 +41,7 @@ class Identity:
 
     Attributes:
       code: The description of each of the user's functions on a placeholder for the graph, or None
-        if an earlier version of jaxdec has left none.
+        if it is not known.
       own: The same on the run's own graph, which has `own_nodes` nodes.
       options: JAX's options for random numbers and for precision.
       reader: A digest of the code behind training data that `data` has only samples of, or None if
@@ -256,9 +255,7 @@ def has_same_source(old: Identity, new: Identity) -> bool:
 
 def _code_differences(old: Identity, new: Identity) -> Iterator[Difference]:
     if old.code is None or new.code is None:
-        yield Difference(
-            "training", "code (the run has no description of it, as before jaxdec 0.12)", False
-        )
+        yield Difference("training", "code (the run has no description of it)", False)
         return
     theirs, ours = old.code, new.code
     if old.own and new.own and old.own_nodes == new.own_nodes:
@@ -359,9 +356,7 @@ def _data_differences(old: Identity, new: Identity, may_swap: bool) -> Iterator[
             former = now[name] | {"shapes": former["shapes"]}
         elif is_resized and "batches" in now[name]:  # The batch size may have been rounded.
             former = former | {"length": None}
-        compare = functools.partial(
-            _dataset_differences, part, name, now[name], old.code is not None
-        )
+        compare = functools.partial(_dataset_differences, part, name, now[name])
         found = compare(former)
         if found and may_swap and is_own:  # The mildest of the comparisons counts.
             found = min(map(compare, of_nodes), key=lambda x: [y.is_known for y in x])
@@ -369,11 +364,11 @@ def _data_differences(old: Identity, new: Identity, may_swap: bool) -> Iterator[
 
 
 def _dataset_differences(
-    part: Part, name: str, now: digests.Description, has_batches: bool, before: digests.Description
+    part: Part, name: str, now: digests.Description, before: digests.Description
 ) -> list[Difference]:
     if changes := digests.changes(name, before, now):
         return [Difference(part, each) for each in changes]
-    if has_batches and before.get("batches") != now.get("batches"):
+    if before.get("batches") != now.get("batches"):
         return [Difference(part, f"{name} (the loader gives other batches)", False)]
     return []
 

@@ -19,8 +19,7 @@ from jaxdec.errors import CheckpointError, ConfigError, first_few, flag, print_w
 from jaxdec.identity import own_modules, package, record
 from jaxdec.identity.own_modules import Code
 from jaxdec.identity.record import Difference, Identity
-from jaxdec.migration import corrections
-from jaxdec.migration import runs as migration
+from jaxdec.migration import corrections, fingerprints
 from jaxdec.models.adapters.flax_linen import LinenAdapter
 from jaxdec.run.run import Run
 from jaxdec.storage import retried
@@ -71,7 +70,7 @@ class Finished(NamedTuple):
 
 def _corrected(run: Run, old: Identity) -> list[Difference]:
     """Returns a difference if a saved run has metrics that jaxdec now computes in another way."""
-    curves = corrections.curves(run, old.rules) if old.rules < record.RULES else ()
+    curves = corrections.curves(run, old.rules)
     text = "how jaxdec computes the metrics (see the changelog)"
     return [Difference("evaluation", text, curves=curves)] if curves else []
 
@@ -98,7 +97,7 @@ def check_finished(run: Run, folder: storage.Path, store: _WorkdirCopies) -> Fin
         old, new, found = compare()
         found = [x for x in found if x.part not in record.SCORING]
         refuse(folder, [x for x in found if x.is_known])
-        if edited and not (old.own and old.reader and old.reader == new.reader):
+        if edited and not (old.reader and old.reader == new.reader):
             found.append(Difference("training", "code (it was edited)", is_known=False))
         is_ongoing = run.is_ongoing and not any(x.is_seen for x in found)
         goes_on = (is_ongoing or job_file.is_restart_of(saved.get("job"))) and not edited
@@ -121,8 +120,8 @@ def check_finished(run: Run, folder: storage.Path, store: _WorkdirCopies) -> Fin
 def is_edited(config: ConfigDict, folder: storage.Path) -> bool:
     """Returns whether a workdir's run has another config file, or in a sweep other modules."""
     saved = Identity.from_json(workdir.read_or_empty(folder / FILE))
-    is_of_sweep = saved.own is not None and (folder / own_modules.FILE).exists()
-    if is_of_sweep and saved.source.get(own_modules.USED) != Code().of_config(config):
+    is_of_sweep = own_modules.USED in saved.source and (folder / own_modules.FILE).exists()
+    if is_of_sweep and saved.source[own_modules.USED] != Code().of_config(config):
         return True
     return workdir.has_other_source(folder, config)
 
@@ -170,7 +169,7 @@ def check_unfinished(
 def check_graphs(settings: Settings, folder: storage.Path) -> None:
     """Refuses a workdir whose run had other graphs. Unlike the other checks, it needs no model."""
     old = Identity.from_json(workdir.read_or_empty(folder / FILE))
-    if settings.check_workdir and old.code is not None:
+    if settings.check_workdir:
         new = dataclasses.replace(old, nodes=settings.nodes, graphs=record.graphs_of(settings))
         refuse(folder, [x for x in record.differences(old, new) if x.is_known])
         package.tell_edit(old.package, "only a command that builds the run checks its training")
@@ -200,11 +199,7 @@ def _comparison(
     def compare() -> tuple[Identity, Identity, list[Difference]]:
         if saved is None:
             return new, new, []
-        old = Identity.from_json(saved)
-        if old.code is None:
-            old = Identity.from_json(migration.fingerprint(saved, vars(new), run.program))
-        if old.code is None and new.source and migration.predates_descriptions(folder):
-            old = dataclasses.replace(old, source=Code().saved_digests(run.config, folder))
+        old = Identity.from_json(fingerprints.upgraded(saved, vars(new), run, folder))
         return old, new, record.differences(old, new, may_swap=has_many_disks)
 
     return compare

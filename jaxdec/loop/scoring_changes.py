@@ -4,7 +4,6 @@ Only the scoring with which a run was trained has whole curves. The first change
 `FIRST`, and every later scoring is compared with that, so undoing an edit brings the curves back.
 """
 
-import dataclasses
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -20,6 +19,8 @@ from jaxdec.loop.curves import Record
 from jaxdec.loop.reporting import callback_record
 from jaxdec.loop.reporting.callback_record import EMPTY, EVERY, CallbackRecord, Entry
 from jaxdec.loop.reporting.metrics import BEST_SCORES, read_records, with_null
+from jaxdec.migration import callbacks as migration
+from jaxdec.migration import fingerprints
 from jaxdec.run.run import Run
 from jaxdec.workdir import best, workdir
 
@@ -111,7 +112,7 @@ def _decide(
     earlier, others = _matched(first["callbacks"], old, new, now)
     same = [each for each in earlier if each is not None]
     stale = curves.find_stale(first["records"], changed, same, others)
-    if not (first["callbacks"] or old.own):  # Nothing says what its callbacks have read.
+    if not migration.are_recorded(first["callbacks"], old):  # They may have read anything.
         same = [Entry("of the run", {}, [EVERY])]
 
     def change(entry: Entry) -> str | None:
@@ -134,11 +135,9 @@ def _decide(
         fingerprint.refuse(folder, [Difference("training", text) for text in texts])
     if scores is None:
         refuse_state(folder, now.state_in_scores(earlier))
-    if old.own is None:  # Only a placeholder has been compared.
-        new = dataclasses.replace(new, own=None)
     return Plan(
         reasons,
-        vars(new),
+        fingerprints.as_complete_as(vars(new), first["identity"]),
         first,
         [with_null(each) for each in curves.without(first["records"], stale)],
         [vars(x) if x else None for x in earlier],
@@ -172,7 +171,7 @@ def _unchanged_scores(
 
 
 def _score_names(records: Sequence[Mapping[str, Any]]) -> list[str] | None:
-    if any(x == INCOMPLETE or (x.get("scores") and "scoring" not in x) for x in records):
+    if any(x == INCOMPLETE or migration.scores_obstacle(x) for x in records):
         return None
     return [name for x in records for name in x.get("scoring", {}).get("names", ())]
 
@@ -211,7 +210,7 @@ def _has_code(saved: Mapping[str, Any], old: Identity, new: Identity) -> bool:
     """Returns whether a run has recorded its callbacks, and that record has to be compared."""
     if saved and saved["python"] != callback_record.PYTHON:  # The same source has other bytecode.
         return not record.has_same_source(old, new)
-    return bool(saved or old.own)
+    return migration.are_recorded(saved, old)
 
 
 def _matched(

@@ -335,7 +335,9 @@ class Store:
         corrected = corrections.of_run(self.run)
 
         def update() -> None:
-            has_other_rules = corrections.note(corrected, folder)
+            noted, has_other_rules = corrections.continued(corrected, folder)
+            if noted is not None:
+                workdir.write_json(folder / corrections.FILE, noted)
             scoring.mark(self.run, folder, scoring_changed=has_other_scores or has_other_rules)
             fingerprint.write(folder, content)
             (folder / scoring_changes.FIRST).unlink(missing_ok=True)  # The run trains on.

@@ -1,24 +1,24 @@
 """Keeps runs from before a correction of their steps or scores apart from corrected ones."""
 
 from collections.abc import Collection, Sequence
+from typing import Any
 
 from jaxdec import storage
 from jaxdec.config import factories
-from jaxdec.errors import ConfigError, print_warning
+from jaxdec.errors import print_warning
 from jaxdec.migration.former_scores import other_than_means
-from jaxdec.migration.runs import predates_descriptions
+from jaxdec.migration.runs import began_before
 from jaxdec.run.evaluation.evaluate import logged_prefix
 from jaxdec.run.run import Run
-from jaxdec.workdir import lock, workdir
+from jaxdec.workdir import workdir
 from jaxdec.workdir.state import NODE
 
-# A run that a correction concerns writes this file when it begins or first continues. That tells
-# a table, which builds no models, about the older runs in the same row.
+# The store of a run that a correction concerns writes this file when the run begins or first
+# continues. That tells a table, which builds no models, about the older runs in the same row.
 FILE = "corrections.json"
-# This correction came after 0.13, and the others with 0.12. A run that has had it from its first
-# step lists it under "from_start".
-_MASKS = "the layers' random numbers"
+_MASKS = "the layers' random numbers"  # It came after 0.13.0, and the other corrections with 0.12.
 _OF_STEPS = {"unequal shares", "the nodes' noise", _MASKS}  # The others change a model's scores.
+WHY_OLD = "began before jaxdec 0.12, or before a correction"  # What `is_old` finds, for messages.
 
 
 def of_run(run: Run) -> list[str]:
@@ -43,7 +43,12 @@ def of_run(run: Run) -> list[str]:
 
 
 def curves(run: Run, rules: int) -> tuple[str, ...]:
-    """Names the logged metrics that earlier `rules` got wrong, or with "eval/" all test metrics."""
+    """Names the logged metrics that `rules` got wrong, or with "eval/" all test metrics.
+
+    The rules 0 averaged every metric over batches, and the rules 1 some.
+    """
+    if rules > 1:
+        return ()
     program, dataset = run.program, run.data.dataset
     prefixes = map(logged_prefix, (*dataset.test_sets, *dataset.own_test_sets))
     tested = [x + name for x in prefixes for name in other_than_means(run.evaluator.trace)]
@@ -59,53 +64,37 @@ def curves(run: Run, rules: int) -> tuple[str, ...]:
 
 def is_old(folder: storage.Path, found: Collection[str] = ()) -> bool:
     """Returns whether the run in `folder` began before 0.12, or before a correction in `found`."""
-    lacks_masks = _MASKS in found and _MASKS not in _noted(folder, "from_start")
-    if lacks_masks and (folder / "fingerprint.json").exists():  # A new run writes `FILE` first.
-        return True
-    return workdir.has_begun(folder) and predates_descriptions(folder)
+    return began_before(folder, (0, 13, 1) if _MASKS in found else (0, 12))
 
 
-def followed(folder: storage.Path) -> tuple[bool, list[str]]:
+def followed(folder: storage.Path) -> tuple[bool, bool]:
     """Returns a value that differs between runs from before and after a correction."""
-    is_corrected = not is_old(folder) and bool(set(_noted(folder, "corrected")) - {_MASKS})
-    return is_corrected, _noted(folder, "from_start")
+    from_start = {name for name in _noted(folder) if not is_old(folder, [name])}
+    return bool(from_start - {_MASKS}), _MASKS in from_start
 
 
-def outdated(row: Sequence[storage.Path]) -> dict[storage.Path, set[str]]:
-    """Returns the old runs among a row's seeds, each with the corrections of that row."""
-    found = {name for x in row for name in _noted(x, "corrected")}
-    return {x: found for x in row if found and is_old(x, found)}
+def outdated(study: storage.Path, row: Sequence[str]) -> dict[str, set[str]]:
+    """Returns the old runs among a row's relative workdirs, each with the row's corrections."""
+    found = {name for x in row for name in _noted(study / x)}
+    return {x: found for x in row if found and is_old(study / x, found)}
 
 
-def note(found: list[str], folder: storage.Path) -> bool:
-    """Writes `FILE`. Returns whether the run's earlier scores have now become outdated."""
-    noted = _noted(folder, "corrected")
+def continued(found: list[str], folder: storage.Path) -> tuple[dict[str, Any] | None, bool]:
+    """Warns once if a run that trains on in `folder` began before the corrections in `found`.
+
+    Returns:
+      The content for `FILE` if that changes, and whether the run's scores so far are outdated.
+    """
+    noted = _noted(folder)
     if not (new := [name for name in found if name not in noted]):
-        return False
-    missed = [name for name in new if is_old(folder, [name])]
-    from_start = _noted(folder, "from_start") + [x for x in new if x == _MASKS and x not in missed]
-    workdir.write_json(folder / FILE, {"corrected": noted + new, "from_start": from_start})
-    if missed:
+        return None, False
+    if missed := [name for name in new if is_old(folder, [name])]:
         print_warning(
             f"{folder} began before jaxdec corrected {' and '.join(missed)}, and continues by "
             "today's rules; use another workdir for a run that follows only these"
         )
-    return not _OF_STEPS.issuperset(missed)
+    return {"corrected": noted + new}, not _OF_STEPS.issuperset(missed)
 
 
-def _noted(folder: storage.Path, entry: str) -> list[str]:
-    return workdir.read_or_empty(folder / FILE).get(entry, [])
-
-
-def set_aside(folder: storage.Path, found: Collection[str]) -> None:
-    """Moves a study's run out of the way if it `is_old`, so that it is trained again."""
-    if not is_old(folder, found):
-        return
-    outdated = f"{folder} began before jaxdec corrected its steps or scores"
-    if storage.is_remote(folder):  # A bucket cannot move a folder atomically.
-        raise ConfigError(f"{outdated}; move it away, and repeat the command")
-    aside = folder.parent / "outdated" / folder.name
-    with lock.locked(folder), storage.as_checkpoint_error(f"moving {folder} to {aside}"):
-        aside.parent.mkdir(exist_ok=True)
-        folder.rename(aside)
-    print_warning(f"{outdated}, so it is repeated; the former run is now in {aside}")
+def _noted(folder: storage.Path) -> list[str]:
+    return workdir.read_or_empty(folder / FILE).get("corrected", [])

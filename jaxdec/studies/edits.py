@@ -12,7 +12,6 @@ from ml_collections import ConfigDict
 from jaxdec.config import syntax, task, user_modules
 from jaxdec.config.completion import complete_config
 from jaxdec.identity.own_modules import Code
-from jaxdec.migration import digests as migration
 
 # By absolute path, the "digest" of each file. A module also has its "module" name, or "is_hidden"
 # if no import statement names it.
@@ -66,7 +65,7 @@ class Edits:
 
     def __init__(self, before: Files):
         self._sources = {x: _read(x) for x in before if x.endswith(".py") and os.path.isfile(x)}
-        self.paths = [x for x, now in self._sources.items() if _differs(now, before[x]["digest"])]
+        self.paths = [x for x, now in self._sources.items() if _digest(now) != before[x]["digest"]]
         self._affects_all = any(before[path].get("is_hidden") for path in self.paths)
         modules = {before[x]["module"]: x for x in self._sources if "module" in before[x]}
         self._code = Code(modules.get)
@@ -81,8 +80,7 @@ class Edits:
             if _digest(source) is None:
                 return True
         fields = config.to_dict() | {"task": {"file": config.task.file, "source": source}}
-        former = migration.of_run(fields, self._code.modules(fields))
-        return used not in (self._code.of_config(fields), *former)
+        return used != self._code.of_config(fields)
 
 
 def _read(path: str) -> str | None:
@@ -90,11 +88,6 @@ def _read(path: str) -> str | None:
         return task.read(path)
     except (OSError, SyntaxError, ValueError):  # The last two are for a wrong encoding.
         return None
-
-
-def _differs(source: str | None, digest: str | None) -> bool:
-    now = _digest(source)
-    return digest != now and not (source and now and digest in migration.of_file(source))
 
 
 @functools.cache

@@ -9,7 +9,7 @@ from jaxdec import storage
 from jaxdec.config import serialization
 from jaxdec.config.saved_fields import by_dotted_name
 from jaxdec.errors import ConfigError, first_few, flag, setting, warn
-from jaxdec.studies import conditions, workdirs
+from jaxdec.studies import conditions, repeats, workdirs
 from jaxdec.studies.outcome import SPLIT
 from jaxdec.workdir import workdir
 from jaxdec.workdir.checkpoint import is_saved
@@ -48,7 +48,8 @@ class Source:
 
     def at(self, path: str) -> str | None:
         """Returns `restore` for the run of `compare` that has this relative workdir, or None."""
-        return next((restore for entry, _, restore in self._runs if entry["folder"] == path), None)
+        found = (x for entry, _, x in self._runs if repeats.original(entry["folder"]) == path)
+        return next(found, None)
 
     def like(self, fields: Fields, varying: Sequence[str]) -> str | None:
         """Returns `restore` for the run of a sweep, or None.
@@ -123,6 +124,6 @@ def _runs(study: storage.Path | None) -> Iterator[tuple[workdirs.Entry, Fields]]
     """Yields the entry and the config by dotted name of each current run that has begun."""
     if study is None or not (study / workdirs.INDEX).exists():
         return
-    for entry in workdirs.entries_of(study):
+    for entry in workdirs.read_index(study)["runs"]:
         if "folder" in entry and workdir.has_begun(path := study / entry["folder"]):
             yield entry, by_dotted_name(workdir.read_config(path, str(path)))

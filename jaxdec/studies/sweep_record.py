@@ -16,8 +16,7 @@ from jaxdec.console import screen
 from jaxdec.errors import warn
 from jaxdec.identity import saved
 from jaxdec.identity.own_modules import Code
-from jaxdec.migration import corrections, digests
-from jaxdec.studies import conditions, edits, rows, sweep_workdirs, tuning, workdirs
+from jaxdec.studies import conditions, edits, repeats, rows, sweep_workdirs, tuning, workdirs
 from jaxdec.studies.comparison import Comparison
 from jaxdec.studies.outcome import RATE
 from jaxdec.studies.sweep_runs import SweepRun
@@ -58,15 +57,14 @@ class SweepRecord:
         listed = [run.config for run in runs]
         self._keys = keys = [key(config, code) for config in listed]
         configs = dict(zip(keys, listed, strict=True))
-        aliases = {own: _key(x, digests.of_task(x, code.modules(x))) for own, x in configs.items()}
-        paths, edited = sweep_workdirs.existing_workdirs(configs, aliases, folder, code)
+        paths, edited = sweep_workdirs.existing_workdirs(configs, folder, code)
         self._fields = {own: sweep_workdirs.expected_fields(x, code) for own, x in configs.items()}
         self._done = _saved_rows(folder, paths)
         self._requests: dict[str, SweepRun] = {}
         for own, (options, overrides, config) in zip(keys, runs, strict=True):
             if own not in paths:
                 ignored.check(config, listed)
-            path = paths.get(own, _path(overrides, own))
+            path = paths.get(own) or repeats.current(folder, _path(overrides, own))
             row = {"key": own, "overrides": overrides, "workdir": path}
             row |= {"label": options["label"]} if options.get("label") else {}
             self._requests.setdefault(own, SweepRun(config, row, code, edited=edited.get(own, ())))
@@ -92,11 +90,8 @@ class SweepRecord:
         """
         folder, requests = self._folder, self._requests
         folder.mkdir(parents=True, exist_ok=True)
+        self._leave_old_workdirs()
         self._write()
-        uncorrected = workdirs.uncorrected_workdirs(folder, self._entries.values())
-        for path, corrected in uncorrected.items():
-            if has_ended(path):
-                corrections.set_aside(path, corrected)
         scored, waiting = _roles(self._entries)
         waiting = {own for own in waiting if not read_summary(self._workdir(own))}
         due = [self._workdir(own) for own in requests if own not in waiting]
@@ -115,6 +110,19 @@ class SweepRecord:
 
     def _workdir(self, key: str) -> storage.Path:
         return self._folder / self._rows[key]["workdir"]
+
+    def _leave_old_workdirs(self) -> None:
+        """Replaces those that their row shows to lack a correction. This builds no model."""
+        folder = self._folder
+        uncorrected = workdirs.uncorrected_workdirs(folder, self._entries.values())
+        instead = {
+            path: repeats.current(folder, path, uncorrected.get(path, ()))
+            for path in sweep_workdirs.every(folder)
+        }
+        for row in self._rows.values():
+            row["workdir"] = instead.get(row["workdir"], row["workdir"])
+        if not all(has_begun(self._workdir(own)) for own in self._rows):
+            repeats.tell(folder, instead)
 
     def _unconfirmed(
         self, configs: Mapping[str, ConfigDict], paths: Mapping[str, str]
@@ -143,6 +151,10 @@ class SweepRecord:
         own, path, done = request.row["key"], request.row["workdir"], self._done
         for former in [k for k, x in done.items() if k != own and x.get("workdir") == path]:
             del done[former]  # The run has taken its workdir over.
+        if own in done and done[own].get("workdir") != path:  # The earlier result stays listed.
+            aside = f"{own}-{len(done)}"
+            done[aside] = done[own] | {"key": aside}
+            self._outdated[aside] = "its run was repeated"
         done[own] = self._rows[own] = request.row
         self._outdated.pop(own, None)
         if request.changed:
@@ -174,14 +186,9 @@ def key(config: ConfigDict, code: Code | None = None) -> str:
 
     With `code`, it also covers what the run uses of the modules that its config file imports.
     """
-    task = {"modules": code.of_config(config)} if code and code.modules(config) else {}
-    return _key(config, task)
-
-
-def _key(config: ConfigDict, task: Mapping[str, str | None]) -> str:
     fields = serialization.identity(config)
-    if task:
-        fields["task"] |= task
+    if code and code.modules(config):
+        fields["task"]["modules"] = code.of_config(config)
     fields.pop("check_workdir", None)  # These two may change when a run is resumed.
     fields["data"].pop("workers", None)
     if config.lift == "auto":

@@ -30,7 +30,7 @@ from jaxdec.loop.store import Store
 from jaxdec.run.memo import Memo
 from jaxdec.run.processes import JAX_PROCESSES
 from jaxdec.run.program import Program
-from jaxdec.studies import rows, trials
+from jaxdec.studies import repeats, rows, trials
 from jaxdec.trainer.experiment import Experiment
 from jaxdec.workdir import lock, remedies
 
@@ -165,9 +165,12 @@ def _train_here(
     for request in requests:
         if same := next((x for x in request.edited if _holds(folder / x, request, memo)), None):
             request.row = request.row | {"workdir": same}
+    before = [request.row["workdir"] for request in requests]
     for alike in _grouped(requests, len(requests)):
         families.append(_family(alike, folder, most, memo, is_only_run=len(requests) == 1))
         of_trial.update(zip(families[-1].trials, alike, strict=True))
+    now = (request.row["workdir"] for request in requests)
+    repeats.tell(folder, dict(zip(before, now, strict=True)))
     for ended in trials.train(families, screen()):
         for trial in ended:
             request = of_trial[trial]
@@ -181,7 +184,7 @@ def _holds(workdir: storage.Path, request: SweepRun, memo: Memo) -> bool:
     try:
         with silenced():
             run = trial.build(JAX_PROCESSES, trial.experiment())
-            is_strict = saved.is_edited(run.config, workdir)  # Earlier versions recorded less.
+            is_strict = saved.is_edited(run.config, workdir)  # Only then is doubt refused.
             return is_strict and Store(run, workdir).read_finished(workdir)
     except ConfigError:  # A mistake in the run itself is reported when it is trained.
         return False
@@ -190,7 +193,10 @@ def _holds(workdir: storage.Path, request: SweepRun, memo: Memo) -> bool:
 def _family(
     requests: Sequence[SweepRun], folder: storage.Path, most: int, memo: Memo, *, is_only_run: bool
 ) -> trials.TrialFamily:
-    """Checks runs that differ only in seed and learning rate, by building the first."""
+    """Checks runs that differ only in seed and learning rate, by building the first.
+
+    A request gets another workdir if its own holds a run from before a correction.
+    """
     first, lift = requests[0], None
 
     @contextlib.contextmanager
@@ -232,6 +238,9 @@ def _family(
         if len({request.config.seed for request in requests}) == 1:
             # Other rates get the example's objective too, so `code_of` has nothing to compare.
             example.shared.setdefault("code", object())
+        current = repeats.for_runs_like(example, folder, [x.row["workdir"] for x in requests])
+        for request in requests:
+            request.row = request.row | {"workdir": current[request.row["workdir"]]}
         has_task = first.config.task.file is not None
         return trials.TrialFamily(
             list(map(make_trial, requests)),

@@ -15,6 +15,7 @@ from jaxdec.config.saved_fields import default_fields
 from jaxdec.errors import ConfigError
 from jaxdec.identity import own_modules
 from jaxdec.identity.own_modules import Code
+from jaxdec.studies import repeats
 from jaxdec.workdir import workdir
 
 Fields = dict[str, Any]
@@ -22,20 +23,22 @@ _FILLED_IN = ("model.revision",)  # A run sets these when it starts.
 _CODE = "task.source"
 
 
+def every(folder: storage.Path) -> list[str]:
+    """Returns the relative workdirs in the folder of a sweep."""
+    return [f"runs/{x.name}" for x in sorted((folder / "runs").glob("*"))]
+
+
 def existing_workdirs(
-    configs: Mapping[str, ConfigDict], aliases: Mapping[str, str], folder: storage.Path, code: Code
+    configs: Mapping[str, ConfigDict], folder: storage.Path, code: Code
 ) -> tuple[dict[str, str], dict[str, list[str]]]:
     """Finds the relative workdirs of a sweep's runs. All dicts have the runs' keys.
-
-    A workdir may also be named after the run's other key in `aliases`.
 
     Returns:
       The workdirs of the runs that have one, and for some others the finished runs that differ only
       in their code. Those may have the same training.
     """
-    free = {x.name[-8:]: f"runs/{x.name}" for x in sorted((folder / "runs").glob("*"))}
+    free = {path[-8:]: path for path in every(folder) if repeats.current(folder, path) == path}
     found = {key: free.pop(key[:8]) for key in configs if key[:8] in free}
-    found |= {x: free.pop(y[:8]) for x, y in aliases.items() if x not in found and y[:8] in free}
     if not free or len(found) == len(configs):
         return found, {}
     checks_modules = all(config.check_workdir for config in configs.values())

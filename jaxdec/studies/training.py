@@ -21,7 +21,7 @@ from jaxdec.loop.results.result import Result
 from jaxdec.migration import epochs
 from jaxdec.run.memo import Memo
 from jaxdec.run.optimizer.own_optimizer import Optimizer
-from jaxdec.studies import criteria, extension, kept_models, trials, tuning, workdirs
+from jaxdec.studies import criteria, extension, kept_models, repeats, trials, tuning, workdirs
 from jaxdec.studies.comparison import Comparison
 from jaxdec.studies.conditions import CONDITION
 from jaxdec.studies.merging import merge_arguments
@@ -119,7 +119,7 @@ def compare(
     # Check every variant first, so that a mistake in the last one does not appear hours later.
     families: dict[str, trials.TrialFamily] = {}
     entries: dict[trials.Trial, workdirs.Entry] = {}
-    configs = {}
+    configs, folders = {}, dict[str, str]()
     bases = {str(k): merge_arguments(shared, replayable(x)) for k, x in (conditions or {}).items()}
     memo, source_of = Memo(), functools.cache(lambda restore: extension.Source(restore, root))
     extended: dict[extension.Source, dict[str, str | None]] = collections.defaultdict(dict)
@@ -136,12 +136,14 @@ def compare(
                 if variant.restore is not None and (source := source_of(variant.restore)).is_study:
                     restores = {each: source.at(each) for each in restores}
                     extended[source] |= restores
-                families[name] = _family(name, variant, root, paths, restores, memo)
+                families[name], current = _family(name, variant, root, paths, restores, memo)
+                folders |= current
                 configs[name] = variant.experiment(seeds[0], variant.rates[0]).config
                 split = configs[name].data.validation_split
                 criterion = _criterion(tune_on, variant, split)
             for trial, (rate, seed) in zip(families[name].trials, grid, strict=True):
-                entries[trial] = _entry(label, condition, seed, rate, split) | criterion
+                entry = _entry(label, condition, seed, rate, split)
+                entries[trial] = entry | {"folder": folders.get(paths[rate, seed])} | criterion
     with spelling(as_keyword):
         for source, restores in extended.items():
             source.check(restores.values())
@@ -163,6 +165,8 @@ def compare(
                 root.mkdir(parents=True, exist_ok=True)
             workdirs.write_index(root, list(entries.values()), **{epochs.KEY: counts_held_out})
 
+    if root is not None and is_first:
+        repeats.tell(root, folders)
     write_index()
     labels = {str(label): label for label in variants}
     results: dict[str, dict[str, list[Result | None]]] = {name: {} for name in families}
@@ -211,8 +215,7 @@ def _entry(
 ) -> workdirs.Entry:
     values = {CONDITION: condition, RATE: rate, SPLIT: split}
     settings = {field: x for field, x in values.items() if x is not None}
-    folder = workdirs.run_path(str(label), seed, rate, condition)
-    return {"label": str(label), "seed": seed, "settings": settings, "folder": folder}
+    return {"label": str(label), "seed": seed, "settings": settings}
 
 
 def _family(
@@ -222,10 +225,11 @@ def _family(
     paths: Mapping[tuple[float | None, int], str],
     restores: Mapping[str, Any],
     memo: Memo,
-) -> trials.TrialFamily:
+) -> tuple[trials.TrialFamily, dict[str, str]]:
     """Checks a variant by building one of its runs, and returns all of them.
 
     `paths` has the relative workdir of each rate and seed, and `restores` the `restore` of each.
+    The second result is that of `repeats.for_runs_like`.
     """
     experiments = {
         path: functools.partial(variant.experiment, seed, rate, restore=restores[path])
@@ -240,26 +244,28 @@ def _family(
         )
     with engines.connected(experiment.config) as processes:
         example = first.build(processes, experiment)
+        folders = {} if root is None else repeats.for_runs_like(example, root, list(restores))
     if len(paths) > len(variant.rates) and example.settings.algorithm.gossips:
         random_graphs.warn_if_shared(experiment.config, f"variant {name!r}")
     members = [
         trials.Trial(
             experiments[path],
             memo,
-            None if root is None else root / path,
+            None if root is None else root / folders[path],
             rate,
             keeps_result=True,
             is_scored=len(variant.rates) > 1 and not variant.has_validation,
         )
         for (rate, _), path in paths.items()
     ]
-    return trials.TrialFamily(
+    family = trials.TrialFamily(
         members,
         example,
         variant.with_rate,
         functools.partial(_naming, name),
         code_may_differ=variant.builds_model,
     )
+    return family, folders
 
 
 def _reported_results(label: str, tried: Sequence[trials.Trial]) -> dict[str, list[Result | None]]:

@@ -23,7 +23,6 @@ from jaxdec.loop.reporting.metrics import logged_by_callbacks, with_nan
 from jaxdec.loop.results.result import Result
 from jaxdec.loop.run_context import RunContext, keeping_compiled, no_gc_of_existing_objects
 from jaxdec.loop.store import Store
-from jaxdec.migration import corrections
 from jaxdec.models import builders
 from jaxdec.run import device_memory, execution, loss_weights
 from jaxdec.run.build import with_graph_passed
@@ -89,8 +88,6 @@ class Trial:
             jax.clear_caches()  # The user's jitted functions have kept traces of the former state.
             self.memo.clear()
             run = self.experiment().build(processes, self.folder, None, self.memo)
-        if (folder := self.folder) is not None and (found := corrections.of_run(run)):
-            processes.on_first(lambda: corrections.set_aside(folder, found), ConfigError)
         self.when_built()
         return dataclasses.replace(run, draws_plots=False, is_ongoing=self.is_ongoing)
 

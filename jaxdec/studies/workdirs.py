@@ -5,7 +5,7 @@ import dataclasses
 import hashlib
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from ml_collections import ConfigDict
@@ -19,7 +19,7 @@ from jaxdec.identity.record import Identity
 from jaxdec.loop import messages
 from jaxdec.loop.reporting import decisions
 from jaxdec.loop.reporting.metrics import logged_by_callbacks, read_records
-from jaxdec.migration import corrections
+from jaxdec.migration import corrections, fingerprints
 from jaxdec.migration import sweeps as migration
 from jaxdec.studies import conditions, edits, rows, schedule_changes, training_loss
 from jaxdec.studies.outcome import SPLIT, Outcome, comparable_history, restored_step
@@ -119,20 +119,18 @@ def outcomes(folder: storage.Path, entries: Sequence[Entry]) -> dict[str, list[O
     return found
 
 
-def uncorrected_workdirs(
-    folder: storage.Path, entries: Iterable[Entry]
-) -> dict[storage.Path, set[str]]:
-    """Returns the workdirs that began before a correction, with those that concern their row."""
+def uncorrected_workdirs(folder: storage.Path, entries: Iterable[Entry]) -> dict[str, set[str]]:
+    """Returns the relative workdirs from before a correction, with those that concern their row."""
     seeds = collections.defaultdict(list)
-    for entry in (x for x in entries if "folder" in x):
-        seeds[entry["label"], repr(entry["settings"])].append(folder / entry["folder"])
-    return {path: x for row in seeds.values() for path, x in corrections.outdated(row).items()}
+    for entry in (x for x in entries if "row" not in x):
+        seeds[entry["label"], repr(entry["settings"])].append(entry["folder"])
+    return {k: x for row in seeds.values() for k, x in corrections.outdated(folder, row).items()}
 
 
 def mark_edited_runs(folder: storage.Path) -> dict[str, list[Outcome]]:
-    """Reads the runs of a current index, and marks the labels of those whose code was edited."""
-    index = _read_json(folder / INDEX)
-    old = list(uncorrected_workdirs(folder, index["runs"]))
+    """Reads the runs of a study, and marks the labels of those whose code was edited."""
+    index = read_index(folder)
+    old = uncorrected_workdirs(folder, index["runs"])
     found = outcomes(folder, [_checked(folder, entry, old) for entry in index["runs"]])
     edited = edits.Edits(index.get("files", {}))
     if not edited.paths:
@@ -150,9 +148,9 @@ def mark_edited_runs(folder: storage.Path) -> dict[str, list[Outcome]]:
     return {outdated.get(label, label): each for label, each in found.items()}
 
 
-def _checked(folder: storage.Path, entry: Entry, old: Sequence[storage.Path]) -> Entry:
+def _checked(folder: storage.Path, entry: Entry, old: Collection[str]) -> Entry:
     """Marks an entry as outdated if its workdir is `old`, or holds another run than is listed."""
-    if "folder" in entry and folder / entry["folder"] in old:
+    if entry.get("folder") in old:
         warn(
             f"{folder / entry['folder']} is outdated and counts as unfinished, because it began "
             "before jaxdec corrected its steps or scores; repeat the study's command"
@@ -212,16 +210,15 @@ def _is_study(folder: storage.Path) -> bool:
     return (folder / INDEX).exists() or bool(rows.read(folder))
 
 
-def entries_of(folder: storage.Path) -> list[Entry]:
-    """Returns the entries of a comparison or a sweep."""
-    if (index := _read_json(folder / INDEX)).get("format") == 2:
-        return index["runs"]
-    return migration.entries(index, list(rows.read(folder).values()), sweep_entries)
+def read_index(folder: storage.Path) -> dict[str, Any]:
+    """Returns the `INDEX` of a comparison or a sweep."""
+    lines = list(rows.read(folder).values())
+    return migration.upgraded(_read_json(folder / INDEX), folder, lines, sweep_entries)
 
 
 def _variants(folder: storage.Path) -> dict[str, list[Outcome]]:
     """Reads the runs of a comparison or a sweep."""
-    entries, is_current = entries_of(folder), _read_json(folder / INDEX).get("format") == 2
+    entries = read_index(folder)["runs"]
     if any("row" in entry for entry in entries):
         warn(
             f"{folder} has rows without workdirs, which have no curves and may be wrong; "
@@ -232,7 +229,7 @@ def _variants(folder: storage.Path) -> dict[str, list[Outcome]]:
             f"{len(reasons)} runs of {folder} count as unfinished, because {reasons[0]}; repeat "
             "its command `jaxdec sweep`"
         )
-    variants = mark_edited_runs(folder) if is_current else outcomes(folder, entries)
+    variants = mark_edited_runs(folder)
     if not any("steps" in run.config or run.diverged for x in variants.values() for run in x):
         raise ConfigError(f"{folder} holds no run that has started; train one first")
     return variants
@@ -274,7 +271,7 @@ def read_run(folder: storage.Path) -> Outcome:
 def _differ_only_in_seed(first: _Described, second: _Described) -> bool:
     """Returns whether two runs have the same config, and no known difference in code or data."""
     (config, saved), (other_config, other_saved) = first, second
-    if config != other_config or migration.have_other_code(saved, other_saved):
+    if config != other_config or fingerprints.have_other_code(saved, other_saved):
         return False
     # A seed may change the graphs and the weights. Another version excuses no change of code.
     ignored: dict[str, Any] = {"graphs": None, "environment": None, "source": {}}

@@ -13,9 +13,8 @@ from jaxdec.config.completion import complete_config, frozen, with_overrides
 from jaxdec.config.task import Task
 from jaxdec.data.shards import Shards
 from jaxdec.data.sources import UserData
-from jaxdec.errors import ConfigError, warn
 from jaxdec.identity.processes import built
-from jaxdec.migration.epochs import has_steps
+from jaxdec.migration.epochs import counted_rows
 from jaxdec.run import device_memory, loss_weights
 from jaxdec.run.build import build
 from jaxdec.run.memo import Memo
@@ -24,7 +23,7 @@ from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.run import Run
 from jaxdec.topology import changing
 from jaxdec.topology.labels import are_positions, in_order
-from jaxdec.trainer.epochs import batches_in, count_rows, steps_for
+from jaxdec.trainer.epochs import count_rows, steps_for
 from jaxdec.trainer.open_fields import config_for_workdir
 from jaxdec.workdir.base_model import with_pinned_revision
 from jaxdec.xla.calls import determinism
@@ -126,16 +125,9 @@ class Experiment:
         if isinstance(train, Shards) and self.labels is not None:
             train = train.matched(self.labels)
         rows = count_rows(epochs, train, config, processes)
-        steps, more = (batches_in(epochs * x, config.batch_size) for x in rows)
-        counts_held_out = self.counts_held_out
-        if counts_held_out is None and folder is not None and more != steps:
-            counts_held_out = processes.on_first(lambda: has_steps(folder, more), ConfigError)
-        if counts_held_out and more != steps:
-            warn(
-                f"{epochs=} stays {more} steps, because the workdir also counts the rows of "
-                f"data.validation_split; a new workdir gets {steps} steps"
-            )
-        counted = rows.given if counts_held_out else rows.trained
+        counted = counted_rows(
+            epochs, rows, config.batch_size, folder, processes, counts_held_out=self.counts_held_out
+        )
         return steps_for(epochs, counted, config.batch_size, config.restore)
 
     def _named_graphs(self) -> tuple[Callable[[int], Any] | None, Sequence[Hashable] | None]:

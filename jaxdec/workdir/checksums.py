@@ -74,8 +74,7 @@ def damaged_file(
 ) -> str | None:
     """Returns the name of a checkpoint file that is missing or fails its checksum, or else None.
 
-    With `models_only`, the optimizer state is skipped. Checkpoints written by jaxdec 0.1 are always
-    checked in full.
+    With `models_only`, the optimizer state is skipped if the models have their own checksums.
 
     Raises:
       OSError: A file could not be read. This does not mean that the file is damaged.

@@ -14,6 +14,7 @@ from jaxdec.config.used_objects import Description
 from jaxdec.data import changes
 from jaxdec.identity import functions
 from jaxdec.loop.callbacks import Progress, is_built_in
+from jaxdec.migration import callbacks as migration
 from jaxdec.run.run import Run
 from jaxdec.workdir import workdir
 
@@ -21,7 +22,6 @@ from jaxdec.workdir import workdir
 # "callbacks". A run without either has no such file. "scoring" may have the fields of `Scoring`.
 FILE = "callbacks.json"
 EVERY = "*"  # Among the metrics that a callback reads, it stands for all.
-_EARLIER = "an earlier version of jaxdec has recorded it"
 PYTHON = "{}.{}".format(*sys.version_info)
 EMPTY: Mapping[str, Any] = {"python": PYTHON, "scores": None, "callbacks": []}
 
@@ -120,9 +120,10 @@ class CallbackRecord:
 
     def obstacle(self, index: int, entry: Entry) -> str | None:
         """Says why only the code of a callback can be compared with a saved one, if that is so."""
-        if entry.state is None:
-            return None if is_built_in(self._callbacks[index]) else _EARLIER
-        return functions.unhashed(functions.without(self._described[index], entry.state))
+        if reason := migration.obstacle(vars(entry)):
+            return None if is_built_in(self._callbacks[index]) else reason
+        now = functions.without(self._described[index], self._state(index, entry))
+        return functions.unhashed(now)
 
     def _is_silent_as(self, index: int, entry: Entry) -> bool:
         is_own = not is_built_in(self._callbacks[index])
@@ -130,9 +131,7 @@ class CallbackRecord:
         return is_own and entry.is_silent and functions.has_same_code(entry.code, now)
 
     def _state(self, index: int, entry: Entry) -> set[str]:
-        if entry.state is None:
-            return functions.left_out(entry.code, self._described[index])
-        return set(entry.state)
+        return migration.state(vars(entry), self._described[index])
 
     def scores_change(self, saved: Mapping[str, Any]) -> str | None:
         """Names what differs between `scores` and the one in the content of a `FILE`."""
@@ -140,10 +139,7 @@ class CallbackRecord:
             return None if saved["scores"] is self._scores else "added or removed"
         if self.scores_obstacle(saved):
             return None if functions.has_same_code(saved["scores"], self._scores) else "its code"
-        if "scoring" not in saved:
-            known = {k: x for k, x in self._scores.items() if k[-1:] != (used_objects.KEYS,)}
-            return functions.change(saved["scores"], known)
-        _, state, after = Scoring(**saved["scoring"])
+        _, state, after = Scoring(**migration.scoring(saved, self._scores))
         now = functions.without(self._scores, state)
         is_as_left = after is not None and not functions.change(after, now)
         return None if is_as_left else functions.change(saved["scores"], now)
@@ -152,9 +148,8 @@ class CallbackRecord:
         """Like `obstacle`. Unless they read a callback's state, `scores` can be computed again."""
         if self._scores is None or not self.state_in_scores(self.match(saved)[0]):
             return None
-        if "scoring" not in saved:
-            return _EARLIER
-        return functions.unhashed(functions.without(self._scores, saved["scoring"]["state"]))
+        now = functions.without(self._scores, migration.scoring(saved, self._scores)["state"])
+        return migration.scores_obstacle(saved) or functions.unhashed(now)
 
     def state_in_scores(self, entries: Sequence[Entry | None]) -> list[used_objects.Path]:
         """Returns the variables of `scores` that are the state of callbacks with these entries."""
