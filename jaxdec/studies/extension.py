@@ -87,8 +87,10 @@ class Source:
             )
 
     def _holds(self, restore: str | None) -> bool:
-        run = restore and workdir.split_path(storage.path(restore))[0]
-        return run is not None and str(run).startswith(f"{self._folder}/")
+        """Returns whether `restore` names a run of this study that has not been repeated."""
+        run = str(workdir.split_path(storage.path(restore))[0]) if restore else ""
+        path = run.removeprefix(f"{self._folder}/")
+        return path != run and repeats.current(self._folder, path) == path
 
 
 def for_sweep(

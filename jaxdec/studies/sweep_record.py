@@ -90,12 +90,14 @@ class SweepRecord:
         """
         folder, requests = self._folder, self._requests
         folder.mkdir(parents=True, exist_ok=True)
-        self._leave_old_workdirs()
+        instead = self._leave_old_workdirs()
         self._write()
         scored, waiting = _roles(self._entries)
         waiting = {own for own in waiting if not read_summary(self._workdir(own))}
         due = [self._workdir(own) for own in requests if own not in waiting]
         due += filter(has_begun, map(self._workdir, waiting))
+        if not all(map(has_begun, due)):
+            repeats.tell(folder, instead)
         is_ongoing = not all(map(has_ended, due))
         for own, request in requests.items():
             request.is_scored, request.is_ongoing = own in scored, is_ongoing
@@ -111,8 +113,8 @@ class SweepRecord:
     def _workdir(self, key: str) -> storage.Path:
         return self._folder / self._rows[key]["workdir"]
 
-    def _leave_old_workdirs(self) -> None:
-        """Replaces those that their row shows to lack a correction. This builds no model."""
+    def _leave_old_workdirs(self) -> dict[str, str]:
+        """Applies and returns `repeats.current`, with the corrections that each row has noted."""
         folder = self._folder
         uncorrected = workdirs.uncorrected_workdirs(folder, self._entries.values())
         instead = {
@@ -121,8 +123,7 @@ class SweepRecord:
         }
         for row in self._rows.values():
             row["workdir"] = instead.get(row["workdir"], row["workdir"])
-        if not all(has_begun(self._workdir(own)) for own in self._rows):
-            repeats.tell(folder, instead)
+        return instead
 
     def _unconfirmed(
         self, configs: Mapping[str, ConfigDict], paths: Mapping[str, str]

@@ -1,8 +1,7 @@
-"""A run from before a correction continues and says so, and a study repeats it."""
+"""A run from before a correction continues and says so, and a study repeats it elsewhere."""
 
 import json
 import pathlib
-import shutil
 import signal
 import sys
 
@@ -14,23 +13,32 @@ from flax import nnx
 import jaxdec
 from jaxdec.errors import TrainingInterruptedError
 from jaxdec.migration import corrections
-from jaxdec.studies import workdirs
+from jaxdec.studies import rows, workdirs
 from jaxdec.trainer import arguments
 from tests.support import runs
 
 ROWS = np.arange(16, dtype="f")
+MASKS = "the layers' random numbers"
 SWEEP = """
 import numpy as np
+from flax import nnx
 import jaxdec
+
+class Dropping(nnx.Module):
+    def __init__(self):
+        self.drop, self.head = nnx.Dropout(0.5), nnx.Linear(1, 2, rngs=nnx.Rngs(0))
+
+    def __call__(self, x, rngs=None):
+        return self.head(self.drop(x, rngs=rngs))
 
 def get_config():
     config = jaxdec.default_config()
-    config.update(nodes=2, steps=2, batch_size=4, eval_examples=3)
+    config.update(nodes=2, steps=1, batch_size=4)
     return config
 
 def task(config):
-    rows = np.arange(16, dtype="f")
-    return jaxdec.Task(np.zeros((), "f"), lambda w, x: ((w - x) ** 2).mean(), rows, rows)
+    rows = {"inputs": np.ones((16, 1), "f"), "labels": np.zeros(16, np.int32)}
+    return jaxdec.Task(Dropping(), jaxdec.make_loss(), rows, rows)
 
 def sweep(add):
     for seed in (0, 1):
@@ -42,12 +50,12 @@ def squared(w, x):
     return ((w - x) ** 2).mean()
 
 
-def make_old(folder):
-    """Makes a workdir look as if version 0.11.0 had written it."""
+def make_old(folder, version):
+    """Makes a workdir look as if an earlier version had written it."""
     config = json.loads((folder / "config.json").read_text())
-    config["jaxdec"]["version"] = "0.11.0"
+    config["jaxdec"]["version"] = version
     (folder / "config.json").write_text(json.dumps(config))
-    (folder / corrections.FILE).unlink()
+    (folder / corrections.FILE).unlink(missing_ok=True)
 
 
 @pytest.mark.parametrize(
@@ -83,7 +91,7 @@ def test_an_unfinished_run_says_so_once_and_marks_its_earlier_scores(tmp_path, c
         return "corrected eval_examples" in capsys.readouterr().err, marks
 
     assert fit() == (False, 0)
-    make_old(tmp_path)
+    make_old(tmp_path, "0.11.0")
     (said, marks), again = fit(), fit()
     assert said
     assert marks > 0
@@ -91,8 +99,7 @@ def test_an_unfinished_run_says_so_once_and_marks_its_earlier_scores(tmp_path, c
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*is outdated and counts as unfinished")
-def test_a_sweep_leaves_out_an_old_run_and_repeats_it(tmp_path, monkeypatch):
+def test_a_sweep_leaves_out_runs_with_one_mask_and_repeats_them(tmp_path, monkeypatch):
     def sweep(*flags):
         done = runs.call("sweep", "--config=mine.py", "--workdir=sweep", *flags)
         assert done.returncode == 0, done.stderr
@@ -107,21 +114,27 @@ def test_a_sweep_leaves_out_an_old_run_and_repeats_it(tmp_path, monkeypatch):
     sweep()
     folder = pathlib.Path("sweep")
     first, second = sorted(folder.glob("runs/seed*"))
-    make_old(first)
+    make_old(first, "0.13.0")
     assert len(workdirs.read([first, second])) == 2
     with pytest.warns(UserWarning, match="seed_0.* is outdated"):
         assert finished() == [1]
-    [job] = sweep("--print=slurm").stdout.splitlines()
-    assert first.name in job
-    aside = folder / "runs" / "outdated" / first.name
-    assert corrections.is_old(aside)
+    before = runs.contents(first)
+    for _ in range(2):
+        [job] = sweep("--print=slurm").stdout.splitlines()
+        assert f"--workdir=sweep/runs/repeated-{first.name}" in job
 
-    shutil.rmtree(first)
-    aside.rename(first)
-    make_old(second)  # Now only a model can tell that they are outdated.
-    assert sweep().stderr.count("so it is repeated") == 2
+    make_old(second, "0.13.0")  # Now only a model can tell that it is outdated.
+    before |= runs.contents(second)
+    assert f"1 of its runs, such as runs/{second.name}" in sweep().stderr
+    assert "does not reuse" not in sweep().stderr
     assert finished() == [0, 1]
-    assert not any(map(corrections.is_old, (first, second)))
+    assert runs.contents(first) | runs.contents(second) == before
+    found = {row["workdir"]: "outdated" in row for row in rows.read(folder).values()}
+    assert found == {
+        f"runs/{prefix}{x.name}": not prefix
+        for x in (first, second)
+        for prefix in ("", "repeated-")
+    }
 
 
 class Dropping(nnx.Module):
@@ -135,30 +148,52 @@ class Dropping(nnx.Module):
 LABELLED = {"inputs": ROWS[:, None], "labels": np.zeros(16, np.int32)}
 
 
-@pytest.mark.parametrize(("rate", "expected"), [(0.0, []), (0.5, ["the layers' random numbers"])])
+@pytest.mark.parametrize(("rate", "expected"), [(0.0, []), (0.5, [MASKS])])
 def test_the_masks_concern_a_model_that_draws_from_rngs(rate, expected):
     run = arguments.parse(Dropping(rate), jaxdec.make_loss(), train=LABELLED, batch_size=8).build()
     assert corrections.of_run(run) == expected
 
 
 @pytest.mark.slow
-def test_a_run_with_one_mask_shares_no_row_with_corrected_ones(tmp_path, capsys):
-    def compare():
+@pytest.mark.parametrize(
+    ("version", "rate", "is_reused"),
+    [("0.13.0", 0.5, False), ("0.12.0", 0.0, True), ("0.11.0", 0.0, False)],
+)
+def test_compare_repeats_an_old_run_beside_it(version, rate, is_reused, tmp_path, capsys):
+    def compare(folder, **others):
         fields = dict(train=LABELLED, nodes=2, batch_size=4, steps=1, seeds=2, verbose=False)
-        fields["variants"] = {"Ours": dict(optimizer=optax.sgd(0.1))}
-        jaxdec.compare(Dropping(0.5), jaxdec.make_loss(), workdir=tmp_path, **fields)
+        fields |= dict(variants={"ours": dict(optimizer=optax.sgd(0.1))}, workdir=folder)
+        return jaxdec.compare(Dropping(rate), jaxdec.make_loss(), **fields | others)
 
-    compare()
-    row = first, _ = sorted(x.parent for x in tmp_path.rglob(corrections.FILE))
-    assert not corrections.outdated(row)
+    compare(study := tmp_path / "study")
+    row = first, _ = study / "ours/seed_0", study / "ours/seed_1"
     assert len(workdirs.read(row)) == 1
-    [found] = json.loads((first / corrections.FILE).read_text())["corrected"]
-    (first / corrections.FILE).unlink()
-    for _ in "as 0.13 left it", "after it has continued":
-        assert list(corrections.outdated(row)) == [first]
-        assert len(workdirs.read(row)) == 2
-        assert not corrections.note([found], first)
-    assert capsys.readouterr().err.count(f"began before jaxdec corrected {found}") == 1
-    compare()
-    assert capsys.readouterr().err.count("so it is repeated") == 1
-    assert not corrections.outdated(row)
+    longer = dict(folder=tmp_path / "longer", restore=study, steps=2, seeds=1)
+    if rate:
+        compare(**longer)
+        make_old(tmp_path / "longer/ours/seed_0", version)
+    make_old(first, version)
+    assert len(workdirs.read(row)) == (2 if rate else 1)
+    before = runs.contents(first)
+    for _ in range(2):
+        compare(study)
+    assert capsys.readouterr().err.count("does not reuse 1 of its runs") == (not is_reused)
+    assert runs.contents(first) == before
+    path = "ours/seed_0" if is_reused else "ours/repeated-seed_0"
+    assert [x["folder"] for x in workdirs.read_index(study)["runs"]] == [path, "ours/seed_1"]
+    if rate:
+        extended = compare(**longer)
+        assert extended.runs["ours"][0].config.restore == str(study / path)
+
+
+def test_a_run_with_one_mask_stays_apart_after_it_has_continued(tmp_path, capsys):
+    for name, version in {"old": "0.13.0", "new": jaxdec.__version__}.items():
+        (folder := tmp_path / name).mkdir()
+        (folder / "config.json").write_text(json.dumps({"jaxdec": {"version": version}}))
+        noted, has_other_scores = corrections.continued([MASKS], folder)
+        (folder / corrections.FILE).write_text(json.dumps(noted))
+        assert not has_other_scores
+        assert corrections.continued([MASKS], folder) == (None, False)
+    assert capsys.readouterr().err.count(f"began before jaxdec corrected {MASKS}") == 1
+    assert corrections.outdated(tmp_path, ["old", "new"]) == {"old": {MASKS}}
+    assert corrections.followed(tmp_path / "old") != corrections.followed(tmp_path / "new")

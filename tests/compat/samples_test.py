@@ -1,7 +1,9 @@
 """Every sample workdir loads, reports and exports, and none of that changes it."""
 
+import ast
 import json
 import pathlib
+import re
 import shutil
 import sys
 
@@ -21,6 +23,11 @@ TESTS = ROOT / "tests"
 # returned: the step, the number of parameters, and their sum with the weights cos(0), cos(1) and so
 # on. Version 0.10.0 could not read brackets_0_10, whose values brackets_test.py checks.
 RECORDED = json.loads((TESTS / "compat" / "parameters.json").read_text())
+# The names of functions that create, change, move or remove files.
+WRITING = (
+    r"\b(write\w*|save|savez|dump|open|create|touch|mkdir|makedirs|chmod|rename|unlink|remove|rmdir"
+    r"|rmtree|symlink_to|locked|set_aside)$|^(os|shutil|tempfile)\."
+)
 
 
 def test_no_sample_is_left_out():
@@ -29,8 +36,13 @@ def test_no_sample_is_left_out():
     assert {x.relative_to(TESTS).as_posix() for x in saved} == RECORDED.keys()
 
 
-def _contents(folder):
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+def test_the_migration_writes_nothing():
+    """Only `unmerged` creates files, in a temporary folder that brackets_test.py covers."""
+    for path in (ROOT / "jaxdec" / "migration").glob("*.py"):
+        calls = (x.func for x in ast.walk(ast.parse(path.read_text())) if isinstance(x, ast.Call))
+        names = {ast.unparse(x) for x in calls}
+        found = {x for x in names if re.search(WRITING, x)}
+        assert bool(found) == (path.name == "unmerged.py"), (path.name, found)
 
 
 @pytest.mark.slow
@@ -42,7 +54,7 @@ def test_a_sample_loads_reports_and_exports(name, tmp_path, monkeypatch, request
     monkeypatch.chdir(tmp_path / sample)
     monkeypatch.setenv("TFDS_DATA_DIR", "data")
     request.addfinalizer(lambda: sys.modules.pop("objective", None))  # sweep_0_11 imports it.
-    before = _contents(folder)
+    before = runs.contents(folder)
 
     arrays = jaxdec.load_arrays(folder)
     params = np.concatenate([np.ravel(x).astype(float) for x in jax.tree.leaves(arrays.params)])
@@ -58,4 +70,4 @@ def test_a_sample_loads_reports_and_exports(name, tmp_path, monkeypatch, request
         assert export.export(folder, out, trust_code=True) == arrays.step
     exported = [np.ravel(x).astype("f") for x in safetensors.numpy.load_file(out).values()]
     assert np.isin(params.astype("f"), np.concatenate(exported)).all()
-    assert _contents(folder) == before
+    assert runs.contents(folder) == before

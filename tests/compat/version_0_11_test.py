@@ -1,6 +1,5 @@
-"""The runs and the sweep of version 0.11.0 continue, although code is now described otherwise."""
+"""The runs of version 0.11.0 continue, and its sweep opens, but does not reuse them."""
 
-import json
 import pathlib
 import runpy
 import shutil
@@ -51,62 +50,31 @@ def test_an_unfinished_run_of_fit_resumes(tmp_path, capsys, recwarn):
 
 def test_a_finished_run_of_fit_is_returned_only_on_request(tmp_path):
     shutil.copytree(SAVED / "fit_0_11", tmp_path, dirs_exist_ok=True)
-    with pytest.raises(ConfigError, match=r"as before jaxdec 0\.12.*jaxdec\.load"):
+    with pytest.raises(ConfigError, match=r"no description of it.*jaxdec\.load"):
         runpy.run_path(tmp_path / "programs.py")["fit"](tmp_path / "finished")
 
 
 @pytest.mark.usefixtures("old_sweep")
-def test_a_finished_run_of_a_config_is_returned_if_its_modules_are_known():
+def test_a_finished_run_with_modules_is_returned_only_on_request():
     run = FOLDER / FINISHED
     train = "train", f"--config={run}", f"--workdir={run}", "--trust_code"
-    assert (done := runs.call(*train)).returncode == 0, done.stderr
-    (run / "modules.json").unlink()
     assert "may be another experiment" in runs.call(*train).stderr
-
-
-def missing():
-    """Returns the number of runs that the sweep's command would train."""
-    sys.modules.pop("objective", None)
-    done = runs.call("sweep", "--config=mine.py", "--workdir=sweep", "--print=slurm")
-    assert done.returncode == 0, done.stderr
-    return len(done.stdout.splitlines())
-
-
-@pytest.mark.usefixtures("old_sweep")
-@pytest.mark.parametrize(
-    ("file", "old", "new", "count"),
-    [
-        ("mine.py", "Estimates", "Finds", 1),
-        ("objective.py", "return 1", "return 2", 1),
-        ("objective.py", "0.5", "0.25", 2),
-    ],
-)
-def test_only_an_edit_of_used_code_retrains_the_sweep(file, old, new, count):
-    edit(file, old, new)
-    assert missing() == count
-    edit("objective.py", "the squared", "the mean squared")
-    assert missing() == count
-
-
-@pytest.mark.usefixtures("old_sweep")
-def test_a_run_with_other_fields_than_the_sweep_lists_is_found_by_its_key():
-    path = FOLDER / UNFINISHED / "config.json"
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"accumulate": 2}))
-    assert missing() == 1
-    assert len(list(FOLDER.glob("runs/*"))) == 2
+    assert (done := runs.call(*train, "--config.check_workdir=False")).returncode == 0, done.stderr
 
 
 @pytest.mark.usefixtures("old_sweep", "recwarn")
-def test_the_same_command_finds_the_runs_of_the_sweep():
-    done = runs.call("sweep", "--config=mine.py", "--workdir=sweep")
-    assert done.returncode == 0, done.stderr
-    lines = list(rows.read(FOLDER).values())
-    assert [(x["workdir"], x.get("outdated")) for x in lines] == [
-        (FINISHED, None),
-        (UNFINISHED, None),
-    ]
-    assert [x["eval/loss"] for x in lines] == pytest.approx(LOSSES, rel=1e-4)
-    assert len(list(FOLDER.glob("runs/*"))) == 2
+def test_the_same_command_trains_the_sweep_again_and_keeps_its_runs():
+    before, [old] = runs.contents(FOLDER / "runs"), rows.read(FOLDER).values()
+    for count in (1, 0):
+        done = runs.call("sweep", "--config=mine.py", "--workdir=sweep")
+        assert done.returncode == 0, done.stderr
+        assert done.stderr.count("sweep does not reuse 2 of its runs") == count
+    assert before.items() < runs.contents(FOLDER / "runs").items()
+    kept, *new = rows.read(FOLDER).values()
+    assert (kept["workdir"], kept["eval/loss"]) == (FINISHED, old["eval/loss"])
+    assert kept["outdated"]
+    assert [x["eval/loss"] for x in new] == pytest.approx(LOSSES, rel=1e-4)
+    assert len(list(FOLDER.glob("runs/*"))) == 4
 
 
 @pytest.mark.usefixtures("old_sweep")

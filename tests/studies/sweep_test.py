@@ -431,15 +431,15 @@ def test_an_old_sweep_opens_and_warns_of_rows_that_may_be_wrong():
 
 
 @pytest.mark.slow
-def test_a_sweep_of_version_0_3_keeps_its_run_and_trains_the_missing_one(steps):
-    shutil.copytree(ROOT / "tests/workdirs/sweep_with_runs", ".", dirs_exist_ok=True)
-    [before] = rows.read(pathlib.Path("sweep")).values()
-    kept, added = sweeps.sweep(sweeps.read("mine.py"), "sweep")
-    assert kept == before
-    assert [count for _, count in steps] == [1] * 6
-    assert outdated("sweep") == [None, None]
-    # The second run starts twice as far from its optimum.
-    assert added["eval/loss"] == pytest.approx(4 * kept["eval/loss"])
+@pytest.mark.parametrize("name", ["sweep_with_runs", "sweep_0_8"])
+def test_an_old_sweep_is_compared_and_gets_jobs_in_other_workdirs(name):
+    shutil.copytree(ROOT / "tests/workdirs" / name, ".", dirs_exist_ok=True)
+    before, old = runs.contents(pathlib.Path("sweep/runs")), os.listdir("sweep/runs")
+    assert "test loss" in runs.call("compare", "sweep").stdout
+    printed = jobs("--workdir=sweep")
+    assert len(printed) == 2
+    assert not any(f"runs/{x}" in job for job in printed for x in old)
+    assert before.items() < runs.contents(pathlib.Path("sweep/runs")).items()
 
 
 @pytest.mark.slow
@@ -773,10 +773,13 @@ def test_further_seeds_get_jobs_only_for_the_winner():
 
 
 @pytest.mark.slow
-def test_a_sweep_of_version_0_8_keeps_its_runs_after_harmless_changes(steps):
+def test_a_sweep_keeps_its_runs_after_harmless_changes(steps):
     """Its runs differ only in log_every, and the second is unfinished."""
-    shutil.copytree(ROOT / "tests/workdirs/sweep_0_8", ".", dirs_exist_ok=True)
-    before = list(rows.read(pathlib.Path("sweep")).values())
+    shutil.copy(ROOT / "tests/workdirs/sweep_0_8/mine.py", ".")
+    before = sweeps.sweep(sweeps.read("mine.py"), "sweep")
+    pathlib.Path("sweep", before[1]["workdir"], "summary.json").unlink()
+    shutil.rmtree(pathlib.Path("sweep", before[1]["workdir"], "checkpoints/6"))
+    steps.clear()
     for given in ({"checkpoint_every": "5"}, {"eval_batch": "2", "keep_every": "6"}, {}):
         lines = sweeps.sweep(sweeps.read("mine.py", given)[::-1], "sweep")[::-1]
         for line, old in zip(lines, before, strict=True):

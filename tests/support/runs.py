@@ -101,3 +101,8 @@ def damage(checkpoint):
     for path in checkpoint.rglob("d/*"):
         content = path.read_bytes()
         path.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
+
+
+def contents(folder):
+    """Returns the bytes of each file below a folder, by its path."""
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
