@@ -25,7 +25,7 @@ def upgraded(saved: Fields, now: Fields, run: Run, folder: storage.Path) -> Fiel
     """Returns what the fingerprint in `folder` tells, in the form of `now`, which is `run`'s."""
     if saved.get("code") is not None:
         return as_complete_as(saved, saved)
-    found = {name: saved[name] for name in ("nodes", "own_tests") if name in saved}
+    found: Fields = {name: saved[name] for name in ("nodes", "own_tests") if name in saved}
     found["data"] = {  # A loader's batches count as the same.
         name: x | {"batches": now["data"].get(name, {}).get("batches")}
         for name, x in saved.get("data", {}).items()
