@@ -102,7 +102,7 @@ class StepLoop:
         fitting = program.small_bytes // max(1, execution.input_bytes(program))
         # XLA would compile a different body for a loop of one step.
         log_every, *others = intervals(settings)
-        self.capacity = max(2, min(fitting, LOGS_PER_CALL * log_every, *others))
+        self.capacity = max(2, min(fitting, settings.steps, LOGS_PER_CALL * log_every, *others))
         self._rows = self.capacity * settings.nodes
         self._takes_rounds = takes_rounds = rounds == "data"
         distinct, branches = np.unique(program.phases, return_inverse=True)
