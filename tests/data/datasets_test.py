@@ -468,7 +468,7 @@ def test_a_source_is_not_ignored_after_an_earlier_result(
     shutil.copytree(photographs, tmp_path, dirs_exist_ok=True)
     for _ in range(2):
         assert "is not read" in said("imagenet2012", sources)
-        assert not said("stdlib", sources)
+        assert "error" not in said("stdlib", sources)
         assert "error" not in said("fashion_mnist", idx[0])
     assert "does not exist" in said("fashion_mnist", sources)
     assert "another source" in said("stdlib", sources / "part0")

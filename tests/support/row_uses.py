@@ -20,7 +20,7 @@ def count_uses(workdir, kill_at=None, **fields):
     record = Reporter.record
 
     def record_or_die(reporter, *args):
-        if reporter.step == kill_at:
+        if kill_at is not None and reporter.step >= kill_at:
             raise KilledError
         record(reporter, *args)
 
