@@ -268,6 +268,7 @@ def _of_code(x: Any) -> Parts | None:
         if not _is_own(x):
             return (str(x.__module__).partition(".")[0], x.__qualname__), {}
         own = {k: y for k, y in vars(x).items() if callable(y) or not k.startswith(("__", "_abc"))}
+        own.pop("__annotate_func__", None)  # From Python 3.14 on, it computes the annotations.
         return "class", own | {"bases": x.__bases__}
     if kind is types.BuiltinFunctionType:
         return x.__name__, {"self": x.__self__}

@@ -1,5 +1,6 @@
 """A function's description changes with the code and values that it reaches, and not with state."""
 
+import dataclasses
 import os
 import subprocess
 import sys
@@ -122,3 +123,16 @@ def test_a_source_that_may_hide_code_has_no_digest():
     one, again, two = (used_objects.of_source(made(source.replace("K", k))) for k in "112")
     assert one == again != two
     assert used_objects.of_source(map(abs, memoryview(b"a"))) is None
+
+
+def test_the_fields_of_an_annotated_class_count():
+    @dataclasses.dataclass
+    class Above:
+        limit: float
+
+        def __call__(self, x: float) -> bool:
+            return x > self.limit
+
+    before, now = (describe(Above(limit)) for limit in (1, 2))
+    assert all(x.digest is not None for x in now.values())
+    assert [path for path in now if now[path].digest != before[path].digest] == [(".limit",)]

@@ -518,6 +518,10 @@ def _fit(life, call, at, added=(), **fields):
         if progress.step >= at and call.interruption == "error":
             raise ZeroDivisionError
 
+    # With another callback in each workdir, the others start afresh after a restore.
+    def log_last(progress, workdir=fields["workdir"]):
+        progress.log({"last": _last_entry(life, progress)})
+
     values = np.float32(reference.targets(setting.nodes, call.shift * life.has_iterator))
     source = grain.MapDataset.source if "data" in call.options else np.asarray
     train = jaxdec.each_node(lambda node: source(np.full(BATCH, values[node])))
@@ -558,7 +562,7 @@ def _fit(life, call, at, added=(), **fields):
             elastic=setting.lift == "simulate",
             callbacks=[
                 fail,
-                lambda progress: progress.log({"last": _last_entry(life, progress)}),
+                log_last,
                 *[jaxdec.KeepBest()] * life.keeps_best,
                 *[stopping] * life.stops_early,
                 *added,
