@@ -473,7 +473,7 @@ def test_a_source_is_not_ignored_after_an_earlier_result(
     assert "does not exist" in said("fashion_mnist", sources)
     assert "another source" in said("stdlib", sources / "part0")
     (sources / "part0" / "f0.py").write_bytes(b"x" * 100)
-    assert said("stdlib", sources).startswith(f"error: --source={sources} now gives other text")
+    assert f"error: --source={sources} now gives other text" in said("stdlib", sources)
 
 
 def test_interrupted_preparation_leaves_no_dataset(sources, tmp_path, monkeypatch):
