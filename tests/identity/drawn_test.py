@@ -74,7 +74,7 @@ class _Constants(ast.NodeTransformer):
         return node
 
     def _wrapped(self, x):
-        if not isinstance(x, ast.Constant):
+        if not isinstance(x, ast.Constant) or x.value is None:  # As in the annotation `str | None`.
             return x
         return ast.parse(f"constant({x.lineno, x.col_offset}, {x.value})", mode="eval").body
 

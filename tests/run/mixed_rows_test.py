@@ -59,6 +59,8 @@ def evaluate(metric, test, **fields):
 
 def plain_loop(metric, data, rows):
     order = np.random.RandomState(1).permutation(len(data["y"]))
+    if metric is COUPLED["neighbours"]:  # It takes rows by their position, so they stay in order.
+        order.sort()
 
     def of_batch(first):
         x, y = (data[name][np.sort(order[first : first + rows])] for name in "xy")
