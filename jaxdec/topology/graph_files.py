@@ -95,7 +95,7 @@ def from_file(
     try:
         return from_networkx(graph, labels.in_order(graph), weighted=bool(weighted))
     except ValueError as error:
-        reason = str(error).removeprefix("from_networkx: ")
+        reason = str(error)
         if isinstance(error, DisconnectedError):
             reason += ", where graph = jaxdec.topology.read_graph(path)"
         raise ValueError(f"{path}: {reason}") from error

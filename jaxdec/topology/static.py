@@ -446,7 +446,7 @@ def _check_connected(graph: "networkx.Graph") -> None:
     largest = max(getattr(networkx, f"{kind}_components")(graph), key=len)
     if outside := [label for label in graph if label not in largest]:
         raise DisconnectedError(
-            f"from_networkx: the graph of {len(graph)} nodes is not {kind.replace('_', ' ')}, "
+            f"the graph of {len(graph)} nodes is not {kind.replace('_', ' ')}, "
             f"because {reprlib.repr(outside)} are outside its largest component; add edges, or "
             f"use graph.subgraph(max(networkx.{kind}_components(graph), key=len))"
         )
@@ -460,7 +460,7 @@ def _links(graph: "networkx.Graph", order: list[Hashable], weighted: bool) -> np
     for a, b, weight in graph.edges(data="weight", default=1) if weighted else ():
         if a != b and not (isinstance(weight, Real) and 0 < float(weight) < np.inf):
             raise ValueError(
-                f"from_networkx: the edge from {a!r} to {b!r} has the weight {weight!r}; use "
+                f"the edge from {a!r} to {b!r} has the weight {weight!r}; use "
                 "positive numbers, or set weighted=False"
             )
     attribute = "weight" if weighted else None

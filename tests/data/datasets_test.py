@@ -519,7 +519,7 @@ def test_prepared_data_outlives_its_source(is_emptied, sources, tmp_path, capsys
     assert command.main(prepare) == 0
     printed = capsys.readouterr()
     assert "28 files" in printed.out
-    assert printed.err.endswith("; the data that was prepared earlier is kept\n")
+    assert printed.err.startswith("warning: the data that was prepared earlier is kept")
     assert command.main([*prepare, f"--source={sources}x"]) == 2
 
 

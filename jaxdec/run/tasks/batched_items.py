@@ -32,7 +32,7 @@ def explain_batched_items(
         indices = "range(len(data))"
         if not name.startswith("test"):
             indices = f"itertools.cycle({indices})"
-        reason = " ".join(str(error).split()).partition("; ")[0]
+        reason = " ".join(str(error).split())
         raise ConfigError(
             f"each item of {name} is read as one example, {format_shapes(item)}, but the loss "
             f"fails on a stack of them ({reason}); if the items are batches, pass (data[i] for i "
