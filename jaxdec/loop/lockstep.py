@@ -99,6 +99,7 @@ class Lockstep:
         for reporter in self.active.values():
             reporter.advance(count)
         self._is_intact = True
+        self.write_logs()
         if any(first.due):
             stepper.load_ahead(self.step, count)  # The next call probably has as many steps.
         hosts.report_step(self.step)
@@ -120,7 +121,7 @@ class Lockstep:
         return stops
 
     def record(self) -> None:
-        """Stops the clocks, logs the training metrics if that is due, and notices divergence."""
+        """Stops the clocks, keeps the metrics for `write_logs`, and notices divergence."""
         self._fetch_metrics()
         for reporter in self.reporters:
             reporter.clock.pause()
@@ -132,6 +133,11 @@ class Lockstep:
             with self._may_end(i):
                 reporter.record(waited, functools.partial(self.stepper.state, i), host)
         self._follow_revisions()
+
+    def write_logs(self) -> None:
+        """Logs the training metrics that are due, also of the runs that have just diverged."""
+        for reporter in self.reporters:
+            reporter.write_logs()
 
     def _follow_revisions(self) -> None:
         """Takes further steps with masses, once the nodes of some run count unequally."""
@@ -152,6 +158,8 @@ class Lockstep:
     def report(self, *, stops: bool) -> None:
         """Evaluates and saves the runs if that is due, or if they stop. Call `record` first."""
         due = {i: x for i, x in self.active.items() if stops or x.due.saves or x.due.evaluates}
+        if due or self.has_ended:  # Otherwise the logs can wait until the next steps have started.
+            self.write_logs()
         for i, reporter in due.items():
             if reporter.due.evaluates and self.stepper.execution.steps == "loop" and len(due) > 1:
                 reporter.start_evaluation(self.stepper.state(i))  # They then share the cores.
@@ -162,6 +170,7 @@ class Lockstep:
 
     def rescue(self) -> None:
         """Saves the finished steps after an error, if that is possible."""
+        self.write_logs()
         if not (self._is_intact and self._may_rescue):
             return
         self._fetch_metrics()
@@ -252,15 +261,25 @@ def train(
     groups: Sequence[Lockstep],
     on_device: DeviceData,
     progress: Callable[[int], None] = lambda steps: None,
+    other_requests: Sequence[threading.Event] = (),
+    when_paused: Callable[[], None] = lambda: None,
 ) -> None:
-    """Trains groups of runs until all have ended. `progress` gets the steps of each call.
+    """Trains groups of runs until all have ended.
 
     The groups take turns to start a step. JAX does not wait for it, so their devices work at once.
+
+    Args:
+      groups: The runs.
+      on_device: Keeps their data on the devices.
+      progress: Gets the steps of each call.
+      other_requests: The stop requests of other open runs, whose handlers may get the signals.
+      when_paused: Is called between steps, whenever the clocks have stopped.
 
     Raises:
       TrainingInterruptedError: A run was asked to stop. All runs are saved.
     """
-    requests = [x.context.terminated for group in groups for x in group.reporters]
+    reporters = [reporter for group in groups for reporter in group.reporters]
+    requests = {*(reporter.context.terminated for reporter in reporters), *other_requests}
     for group in groups:
         with group.scope():
             group.stepper.start(on_device, [each.evaluation for each in group.reporters])
@@ -275,17 +294,20 @@ def train(
                 continue
             for group in running:  # No clock counts another group's evaluation.
                 group.record()
+                if len(reporters) == 1:  # Its progress is shown even if its next batch is late.
+                    group.write_logs()
             for group in running:
                 with group.scope():
                     group.report(stops=stops)
             if stops and any(group.active for group in running):
                 raise TrainingInterruptedError(running[0].step)
+            when_paused()
     except CheckpointError:  # A checkpoint must not be ahead of the logs.
         raise
     except Exception:  # Bad data, or one run's callback, must not cost any run its steps.
         for group in groups:
             with group.scope():
                 group.rescue()
-        if len(requests) == 1 and groups[0]._diverged:  # That came before the other error.
+        if len(reporters) == 1 and groups[0]._diverged:  # That came before the other error.
             raise groups[0]._diverged[0]  # noqa: B904
         raise

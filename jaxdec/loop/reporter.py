@@ -1,5 +1,6 @@
 """Logs, evaluates and checkpoints a run at the configured intervals, for any engine."""
 
+import collections
 import contextlib
 import functools
 import time
@@ -141,6 +142,7 @@ class Reporter:
         bad_columns = functools.partial(_bad_columns, context, self.step)
         self.failures = DivergenceTracker(run.program, context.non_finite, bad_columns)
         self._started: Callable[[], dict[str, np.ndarray]] | None = None
+        self._unlogged = collections.deque[tuple[int, Entries, dict[str, float]]]()
         if run.program.origin:
             with device_memory.explaining_evaluation(run.evaluator):
                 tuning_checks.print_first_loss(context, self._evaluation)
@@ -174,7 +176,7 @@ class Reporter:
         get_state: Callable[[], Any] | None = None,
         host_seconds: float | None = None,
     ) -> None:
-        """Checks the buffered training metrics, and logs them if logging is due.
+        """Checks the buffered training metrics. If logging is due, keeps them for `write_logs`.
 
         `data_wait_seconds` is the largest `clock.waited` of all processes, and by default this
         one's. `host_seconds` is the same for `clock.host_seconds`. `get_state` returns the current
@@ -197,8 +199,14 @@ class Reporter:
                 self.failures.check_state(get_state(), self.step)
             self._count_weights(step, entries)
             if due(self._run.settings, step).logs:
-                self.context.log.training(step, entries, scored=self._run.settings.scored, **speed)
+                self._unlogged.append((step, entries, speed))
                 self.window.drop(len(entries))
+
+    def write_logs(self) -> None:
+        """Logs the metrics that `record` has kept. Call it before any save or evaluation."""
+        while self._unlogged:
+            step, entries, speed = self._unlogged.popleft()
+            self.context.log.training(step, entries, scored=self._run.settings.scored, **speed)
 
     def _logging_intervals(self) -> Iterator[tuple[int, Entries]]:
         """Divides the window at the logging steps that the latest call has passed."""

@@ -49,6 +49,13 @@ from jaxdec.xla.cpu import cpu_effort
 from jaxdec.xla.gpu import cudnn
 
 
+class Template(NamedTuple):
+    """A run whose optimizer equals that of another run, except perhaps for its learning rate."""
+
+    run: Run
+    has_same_rate: bool
+
+
 def build(
     config: ConfigDict,
     task: Task | None = None,
@@ -63,7 +70,7 @@ def build(
     processes: Processes = JAX_PROCESSES,
     user_data: sources.UserData | None = None,
     host_of: Mapping[jax.Device, int] | None = None,
-    template_run: Run | None = None,
+    template: Template | None = None,
     memo: Memo | None = None,
     loss_weights: tuple[float, ...] = (),
 ) -> Run:
@@ -85,8 +92,8 @@ def build(
       processes: The processes of the run. If each has one node, it builds only that node.
       user_data: The task's data, if an earlier run has opened it and may have read from it.
       host_of: The host of each of `devices`. Defaults to the hosts of the running job.
-      template_run: A run with the same optimizer. If only the seeds of the configs differ, and the
-        models look alike to the optimizer, that is not traced again.
+      template: A run with the same optimizer. If only the seeds and learning rates of the configs
+        differ, and the models look alike to the optimizer, that is not inspected again.
       memo: What the runs of a study share.
       loss_weights: The nodes' mean weights, if the mixing is weighted by them.
 
@@ -148,12 +155,12 @@ def build(
         model = _inspect_own_model(model, dataset, trains=trains)
     model = _match_settings(model)
     model = _with_shared_trace(model, memo)
-    if template_run is not None and not _is_template(template_run, model):
-        template_run = None
-    algorithm, gossip = _make_optimizer(model, optimizer, outer, shapes, template_run)
+    if template is not None and not _is_template(template.run, model):
+        template = None
+    algorithm, gossip = _make_optimizer(model, optimizer, outer, shapes, template)
 
     run_data = RunData(algorithm.settings, dataset, parts, model.placement, processes)
-    program = _make_program(model, task, algorithm, gossip, run_data, processes, template_run)
+    program = _make_program(model, task, algorithm, gossip, run_data, processes, template)
     shared = _shared_evaluations(model.objective, memo)
     run = Run(config, task, program, run_data, rebuild, shared=shared)
     run = _with_hierarchy(run, model.specs, devices, host_of)
@@ -237,13 +244,15 @@ def _make_optimizer(
     optimizer: Factory | None,
     outer: Factory | None,
     batch_shapes: int,
-    template_run: Run | None,
+    template: Template | None,
 ) -> tuple[Algorithm, Gossip]:
     """Returns the algorithm, which has the run's final settings, and its gossip operator."""
     settings, objective = model.settings, model.objective
-    if template_run is not None:
-        gossip = template_run.program.gossip
-        algorithm = template_run.program.algorithm.with_seed(settings)
+    if template is not None:
+        gossip, algorithm = template.run.program.gossip, template.run.program.algorithm
+        algorithm = algorithm.for_run(settings, optimizer)
+        if not template.has_same_rate:  # A user's momentum may depend on the rate.
+            algorithm.check_stability(gossip)
     else:
         gossip = _gossip(settings, objective, model.placement, model.specs)
         algorithm = make_algorithm(settings, optimizer, objective, gossip, outer, batch_shapes)
@@ -262,7 +271,7 @@ def _make_program(
     gossip: Gossip,
     run_data: RunData,
     processes: Processes,
-    template_run: Run | None,
+    template: Template | None,
 ) -> Program:
     return Program(
         algorithm.settings,
@@ -276,7 +285,7 @@ def _make_program(
         model_name=_model_name(model.settings, task),
         origin=task.model.origin if type(task.model) is Gpt else None,
         frozen_specs=model.frozen_specs if _is_sharded(model.settings) else REPLICATED,
-        template=template_run.program if template_run else None,
+        template=template.run.program if template and template.has_same_rate else None,
     )
 
 
@@ -439,13 +448,14 @@ def _with_placed_frozen(run: Run, specs: PyTree) -> Run:
 
 
 def _is_template(run: Run, model: _PlacedModel) -> bool:
-    """Returns whether the optimizer of a run would find only another seed and other values."""
+    """Returns whether the optimizer of a run would find only other values, such as a seed."""
 
     def outline(settings: Settings, objective: Objective) -> tuple[Any, ...]:
         pure, others = objective.pure, ("pure", "loss", "pooling", "traces")
         arrays, structure = jax.tree.flatten((pure.params, pure.statistics))
+        fields = settings.config.to_dict()
         return (
-            settings.config.to_dict() | {"seed": None},
+            fields | {"seed": None, "algorithm": fields["algorithm"] | {"learning_rate": None}},
             (settings.topology, settings.loss_weights, settings.gossip_momentum),
             [x for name, x in vars(objective).items() if name not in others],
             (structure, [(x.shape, x.dtype) for x in arrays]),

@@ -5,7 +5,8 @@ import contextlib
 import dataclasses
 import functools
 import math
-from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
+import threading
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -25,7 +26,7 @@ from jaxdec.loop.run_context import RunContext, keeping_compiled, no_gc_of_exist
 from jaxdec.loop.store import Store
 from jaxdec.models import builders
 from jaxdec.run import device_memory, execution, loss_weights
-from jaxdec.run.build import with_graph_passed
+from jaxdec.run.build import Template, with_graph_passed
 from jaxdec.run.memo import Memo
 from jaxdec.run.processes import JAX_PROCESSES, Processes
 from jaxdec.run.program import Program, weight_bytes
@@ -73,7 +74,7 @@ class Trial:
     result: Callable[[], Result] | None = None
 
     def build(
-        self, processes: Processes, experiment: Experiment, template_run: Run | None = None
+        self, processes: Processes, experiment: Experiment, template: Template | None = None
     ) -> Run:
         """Builds the run. It draws no plots, because the study has one figure for all."""
         model = experiment.task and experiment.task.model
@@ -81,7 +82,7 @@ class Trial:
         modules = self.memo.modules
         if before := calls_user and modules.snapshot(model):
             self.memo.set_state(before)  # A callback may have changed it.
-        run = experiment.build(processes, self.folder, template_run, self.memo)
+        run = experiment.build(processes, self.folder, template, self.memo)
         self.sets_module = bool(before and processes.any(modules.has_changed(before, model)))
         if self.sets_module:
             del run  # Two models may not fit into memory.
@@ -172,6 +173,7 @@ class TrialFamily:
       code_may_differ: Whether one run's traced functions may be wrong for another.
       ignores_weights: Whether its gossip minimizes another loss than an all-reduce would.
       all_reduces: Whether its nodes average their gradients.
+      is_deterministic: Whether its runs set `deterministic`.
     """
 
     def __init__(
@@ -196,6 +198,7 @@ class TrialFamily:
         self.code_may_differ = code_may_differ
         self.ignores_weights = loss_weights.are_ignored(example)
         self.all_reduces = not example.settings.algorithm.gossips
+        self.is_deterministic = example.settings.deterministic
         has_rates = self.capacity and len({trial.rate for trial in trials}) > 1
         traces_rate = has_rates and batched.can_trace_rate(example.program, with_rate)
         self._with_rate = with_rate if traces_rate else None
@@ -367,13 +370,15 @@ def _turns(batches: Sequence[_Batch], devices: int) -> list[Sequence[_Batch]]:
 def _filling(batches: Sequence[_Batch], devices: int) -> Iterator[list[_Batch]]:
     """Yields one batch for each device at a time, and as many more as fit."""
     chosen: list[_Batch] = []
-    used = 0.0
+    used, was_deterministic = 0.0, False
     for turn in _turns(batches, devices):
         share = max(len(batch.trials) / batch.family.capacity for batch in turn)
-        if chosen and used + share > 1:
+        # While a deterministic run is open, all programs are compiled for that.
+        is_deterministic = any(batch.family.is_deterministic for batch in turn)
+        if chosen and (used + share > 1 or is_deterministic != was_deterministic):
             yield chosen
             chosen, used = [], 0.0
-        chosen, used = [*chosen, *turn], used + share
+        chosen, used, was_deterministic = [*chosen, *turn], used + share, is_deterministic
     if chosen:
         yield chosen
 
@@ -443,8 +448,9 @@ class _Device:
 def _train_in_turns(
     devices: Sequence[_Device], batches: Sequence[_Batch], bar: ProgressBar
 ) -> bool:
-    """Trains one batch on each device at a time, while the later ones compile.
+    """Trains one batch on each device at a time.
 
+    Meanwhile, the later batches compile, and the checkpoints of the previous one are written.
     Returns False, without training, if the runs set modules differently.
     """
     turns, on_device = list[_Turn](), DeviceData()
@@ -458,17 +464,43 @@ def _train_in_turns(
                 turns.append(turn)
         for device in devices:
             device.keep_only([programs for turn in turns for programs in turn.programs])
+        requests = [request for turn in turns for request in turn.requests]
+        previous = _Turn()
         while turns:
-            turns.pop().train(on_device, bar)
+            turn = turns.pop()
+            try:
+                turn.train(on_device, bar, requests, functools.partial(previous.end_if_saved, turn))
+            except Exception:
+                previous.end(turn)
+                raise
+            previous.end(turn)
+            previous = turn
+        previous.end()
     return True
 
 
+def _template(first_with: Mapping[float | None, Run], rate: float | None) -> Template | None:
+    """Returns the run whose inspection serves another of its batch, given the first at each rate.
+
+    A batch has several rates only if its optimizer accepts a traced one, and so does not branch.
+    """
+    if rate in first_with:
+        return Template(first_with[rate], has_same_rate=True)
+    return next((Template(run, has_same_rate=False) for run in first_with.values()), None)
+
+
 class _Turn(contextlib.ExitStack):
-    """Runs that train at the same time. Leaving the `with` block closes their workdirs."""
+    """Runs that train at the same time. Leaving the `with` block closes their workdirs.
+
+    Attributes:
+      programs: What its groups of runs have compiled.
+      requests: The events by which signals ask its runs to stop.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.programs: list[batched.SharedPrograms | None] = []
+        self.requests: list[threading.Event] = []
         self._stores: dict[Trial, Store] = {}
         self._groups: dict[lockstep.Lockstep, list[Trial]] = {}
         self._steps = 0
@@ -485,8 +517,8 @@ class _Turn(contextlib.ExitStack):
                 alike = collections.defaultdict(list)
                 first_with: dict[float | None, Run] = {}  # By the learning rate.
                 for trial in batch.trials:
-                    experiment, template_run = trial.experiment(), first_with.get(trial.rate)
-                    run = device.moved(trial.build(JAX_PROCESSES, experiment, template_run))
+                    experiment, template = trial.experiment(), _template(first_with, trial.rate)
+                    run = device.moved(trial.build(JAX_PROCESSES, experiment, template))
                     if trial.sets_module:
                         for each in devices:
                             each.keep_only(())
@@ -498,6 +530,7 @@ class _Turn(contextlib.ExitStack):
                     stores[trial] = Store(dataclasses.replace(run, shared=shared), trial.folder)
                     if context := self.enter_context(lifecycle.start_run(stores[trial])):
                         contexts[trial] = context = batch.family.for_sharing(context)
+                        self.requests.append(context.terminated)
                         # A kill can leave runs at different steps.
                         start = int(context.state.step)
                         programs = device.programs(batch, code, context, trial.rate or 0.0)
@@ -510,12 +543,18 @@ class _Turn(contextlib.ExitStack):
                     self.programs.append(programs)
         return True
 
-    def train(self, on_device: DeviceData, bar: ProgressBar) -> None:
-        """Trains the runs, closes their workdirs, and ends their trials."""
+    def train(
+        self,
+        on_device: DeviceData,
+        bar: ProgressBar,
+        requests: Sequence[threading.Event],
+        when_paused: Callable[[], None],
+    ) -> None:
+        """Trains the runs, and starts their last saves. For the arguments, see `lockstep.train`."""
         stores, groups = self._stores, self._groups
         end = bar.completed + self._steps
         bar.advance(sum(group.step * len(trials) for group, trials in groups.items()))
-        lockstep.train(list(groups), on_device, bar.advance)
+        lockstep.train(list(groups), on_device, bar.advance, requests, when_paused)
         for group, trials in groups.items():
             for i, trial in enumerate(trials):
                 try:
@@ -523,8 +562,22 @@ class _Turn(contextlib.ExitStack):
                 except TrainingDivergedError as error:
                     trial.end(stores[trial].run, error)
         bar.advance(end - bar.completed)
+
+    def end_if_saved(self, following: "_Turn") -> None:
+        """Calls `end`, unless that would wait for the disk."""
+        busy = [store.checkpoints.is_busy() for store in self._stores.values()]
+        if busy and not JAX_PROCESSES.any(any(busy)):
+            self.end(following)
+
+    def end(self, following: "_Turn | None" = None) -> None:
+        """Closes the workdirs and ends the trials. A request to stop passes to `following`."""
+        stores, self._stores, self._groups = self._stores, {}, {}
         for store in stores.values():
             store.checkpoints.start_closing()
+        for request in self.requests:
+            if request.is_set() and following and following.requests:
+                following.requests[-1].set()
+                request.clear()
         with storage.syncing_together():
             self.close()
             for trial, store in stores.items():

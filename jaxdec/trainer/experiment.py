@@ -16,7 +16,7 @@ from jaxdec.data.sources import UserData
 from jaxdec.identity.processes import built
 from jaxdec.migration.epochs import counted_rows
 from jaxdec.run import device_memory, loss_weights
-from jaxdec.run.build import build
+from jaxdec.run.build import Template, build
 from jaxdec.run.memo import Memo
 from jaxdec.run.optimizer.algorithm import Factory
 from jaxdec.run.processes import JAX_PROCESSES, Processes
@@ -59,14 +59,14 @@ class Experiment:
         self,
         processes: Processes = JAX_PROCESSES,
         folder: storage.Path | None = None,
-        template_run: Run | None = None,
+        template: Template | None = None,
         memo: Memo | None = None,
     ) -> Run:
         """Builds the run, and checks that all processes have built the same one.
 
         The run takes what its workdir `folder` has settled, such as a pretrained model's revision.
-        An elastic run takes its size from the job. `template_run` is a run with the same
-        optimizer, whose traces can serve another seed. `memo` is what a study's runs share.
+        An elastic run takes its size from the job. `template` is a run whose optimizer need not be
+        inspected again. `memo` is what a study's runs share.
 
         Raises:
           ConfigError: The experiment is invalid on some process, or differs between processes.
@@ -93,7 +93,7 @@ class Experiment:
                     graphs=graphs,
                     labels=labels,
                     processes=processes,
-                    template_run=template_run,
+                    template=template,
                     memo=memo if processes.count == 1 else None,
                     **options,
                 )

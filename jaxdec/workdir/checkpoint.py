@@ -275,6 +275,13 @@ class Checkpoints:
                 self._start_checksums()
                 self._lacks_checksums = False
 
+    def is_busy(self) -> bool:
+        """Returns whether `close` would wait for the disk. No further save may follow."""
+        if self._manager.is_saving_in_progress():
+            return True
+        Checkpoints.start_closing(self)
+        return self._summing is not None and self._summing.is_alive()
+
     def close(self) -> None:
         """Waits for pending saves, and raises a `CheckpointError` if one of them failed."""
         Checkpoints.start_closing(self)
@@ -349,6 +356,10 @@ class InMemory:
 
     def start_closing(self) -> None:
         """Does nothing, because there are no checksums."""
+
+    def is_busy(self) -> bool:
+        """Returns False, because there are no pending writes."""
+        return False
 
     def close(self) -> None:
         """Does nothing, because there are no pending writes."""

@@ -10,8 +10,9 @@ import optax
 import pytest
 
 import jaxdec
-from jaxdec.errors import CheckpointError
+from jaxdec.errors import CheckpointError, ConfigError
 from jaxdec.loop import step_loop, store
+from jaxdec.run.optimizer import calling
 from jaxdec.workdir import stored
 from tests.support import runs
 
@@ -150,6 +151,34 @@ def test_a_method_is_inspected_once_for_all_seeds_of_a_model_builder(tmp_path):
     expected = jaxdec.fit(build, loss, optimizer=method, seed=2, **FIELDS)
     assert calls["built"] <= 8
     np.testing.assert_allclose(results[2].node(3), expected.node(3), atol=1e-6)
+
+
+def test_an_optimizer_is_inspected_once_for_all_rates(tmp_path, monkeypatch):
+    def optimizer(rate):  # Its first state holds the rate.
+        return optax.inject_hyperparams(optax.sgd)(rate)
+
+    calls, find = [], calling.find
+    monkeypatch.setattr(calling, "find", lambda *x: calls.append(x) or find(*x))
+    fields = dict(optimizer=optimizer, seeds=2, workdir=tmp_path)
+    found = compare(learning_rates=[0, 0.01, 0.3, 99], **fields)[1]
+    assert len(calls) == 2  # One run is built in advance, to check the variant.
+    alone = FIELDS | dict(optimizer=optimizer(0.3), seed=1)
+    np.testing.assert_allclose(found.node(1), jaxdec.fit(START, loss, **alone).node(1), atol=1e-6)
+    # Each workdir describes the optimizer at its own rate.
+    [folder] = tmp_path.glob("a/*0.3*/seed*1")
+    jaxdec.fit(START, loss, **alone, workdir=folder)
+    with pytest.raises(ConfigError, match="changed: optimizer"):
+        jaxdec.fit(START, loss, **alone | dict(optimizer=optimizer(0.01)), workdir=folder)
+
+
+def test_a_rate_at_which_the_optimizer_is_unstable_is_refused():
+    def method(gossip, rate):
+        return jaxdec.algorithms.decentlam(gossip, rate, momentum=rate)
+
+    with pytest.raises(ConfigError, match="unstable"):
+        compare(
+            optimizer=method, learning_rates=[0, 0.99], topology="one_peer_exponential", nodes=8
+        )
 
 
 def test_new_results_read_no_array_from_their_workdirs(tmp_path, monkeypatch):

@@ -189,7 +189,10 @@ class Reports:
             {name: [float(node[name][i]) for node in by_node] for name in sorted(series)}
             for i in range(len(metrics))
         )
-        reporter.record(max(waits), node.model if node else None)
+        try:
+            reporter.record(max(waits), node.model if node else None)
+        finally:  # The steps before a divergence are logged.
+            reporter.write_logs()
         return any(asked)
 
     def _keep(self, reporter: Reporter, state: TrainState | None, sent: float, stops: bool) -> None:

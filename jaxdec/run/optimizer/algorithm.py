@@ -157,9 +157,9 @@ class Algorithm:
         settings = dataclasses.replace(self.settings, schedule=schedule)
         return dataclasses.replace(self, settings=settings)
 
-    def with_seed(self, settings: Settings) -> "Algorithm":
-        """Returns a copy for `settings` that differ only in their seed. It shares the traces."""
-        result = dataclasses.replace(self, settings=settings)
+    def for_run(self, settings: Settings, own: Factory | None) -> "Algorithm":
+        """Returns a copy for a run with another seed or learning rate. It shares the traces."""
+        result = dataclasses.replace(self, settings=settings).with_optimizer(own)
         if not self.pattern.branches:  # Otherwise the seed may decide which steps communicate.
             object.__setattr__(result, "_traced", self._traced)
         return result
