@@ -4,15 +4,15 @@ import copy
 from collections.abc import Mapping
 from typing import Any
 
-from etils import epy
 from ml_collections import ConfigDict
 
+from jaxdec._lazy import lazy_imports
 from jaxdec.algorithms import outer_rates
 from jaxdec.config import factories
 from jaxdec.config.defaults import AUTO, Automatic
 from jaxdec.errors import ConfigError, setting
 
-with epy.lazy_imports():
+with lazy_imports():
     from jaxdec.contrib.peers.protocol import plan
 
 # The fields of `config.outer` that are chosen if they have these values.

@@ -5,14 +5,13 @@ import pathlib
 from collections.abc import Mapping
 from typing import Any
 
-from etils import epy
-
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 from jaxdec.data import huggingface, record_files
 from jaxdec.data.dataset import Dataset
 from jaxdec.errors import DataError
 
-with epy.lazy_imports():
+with lazy_imports():
     from jaxdec.contrib.finetuning.chats import dataset
 
 NAME = "conversations"

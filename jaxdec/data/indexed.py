@@ -9,8 +9,8 @@ from typing import Any
 
 import jax
 import numpy as np
-from etils import epy
 
+from jaxdec._lazy import lazy_imports
 from jaxdec._typing import PyTree
 from jaxdec.data import copies, labels, partition, prefetch
 from jaxdec.data.dataset import ENDLESS, Batch, Dataset, Examples, in_whole, last_share
@@ -25,7 +25,7 @@ from jaxdec.data.normalize import (
 )
 from jaxdec.errors import ConfigError, setting, warn
 
-with epy.lazy_imports():
+with lazy_imports():
     from jaxdec.data import grain_pipelines
 
 # Names of the columns that non-IID partitions use as class labels.

@@ -28,16 +28,16 @@ from typing import Any, NamedTuple, Protocol
 
 import jax
 import numpy as np
-from etils import epy
 
 from jaxdec import errors
+from jaxdec._lazy import lazy_imports
 from jaxdec._typing import PyTree
 from jaxdec.data import workers
 from jaxdec.data.normalize import columns
 from jaxdec.errors import ConfigError
 from jaxdec.xla.simulation import per_node
 
-with epy.lazy_imports():
+with lazy_imports():
     import grain
 
 # Together, training and evaluation hold at most 8 GB, or else two batches.

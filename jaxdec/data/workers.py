@@ -26,13 +26,13 @@ import cloudpickle
 import jax
 import numpy as np
 from absl import flags
-from etils import epy
 
 from jaxdec import copied_code
+from jaxdec._lazy import lazy_imports
 from jaxdec.data import copies, open_files, worker_main
 from jaxdec.errors import ConfigError
 
-with epy.lazy_imports():
+with lazy_imports():
     import grain
 
 _BUFFERED = 2  # The results that a worker keeps ready.

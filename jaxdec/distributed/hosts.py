@@ -12,9 +12,9 @@ from typing import Any
 
 import jax
 import numpy as np
-from etils import epy
 from jax.experimental import multihost_utils
 
+from jaxdec._lazy import lazy_imports
 from jaxdec.distributed import autotuning, gpus, job_file
 from jaxdec.distributed.control_sockets import (
     GRACE,
@@ -37,7 +37,7 @@ from jaxdec.errors import (
 from jaxdec.xla import flags, internals
 from jaxdec.xla.calls import cache
 
-with epy.lazy_imports():
+with lazy_imports():
     import orbax.checkpoint as ocp
 
 FOREVER = 10**9  # Milliseconds. The control sockets end a wait for a lost process.

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
-from etils import epy
 from rich.console import Console
 
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 from jaxdec.algorithms import scaling
 from jaxdec.config import factories, ignored, stable_graphs
 from jaxdec.config.settings import Settings
@@ -49,7 +49,7 @@ from jaxdec.workdir import best, workdir
 from jaxdec.workdir.checkpoint import Checkpoints
 from jaxdec.xla.calls import determinism
 
-with epy.lazy_imports():
+with lazy_imports():
     from jaxdec.contrib.finetuning import tuning_checks
 
 # Accuracy suffers if Adam's second moment averages over fewer labels than this.

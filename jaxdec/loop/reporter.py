@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
-from etils import epy
 
+from jaxdec._lazy import lazy_imports
 from jaxdec.config.settings import Settings
 from jaxdec.data.normalize import named_arrays
 from jaxdec.distributed import job_file
@@ -28,7 +28,7 @@ from jaxdec.run.run_traffic import Traffic
 from jaxdec.workdir import array_names, recalibrated
 from jaxdec.workdir.state import TrainState
 
-with epy.lazy_imports():
+with lazy_imports():
     from jaxdec.contrib.finetuning import tuning_checks
 
 Entries = list[dict[str, list[float]]]

@@ -6,9 +6,8 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from etils import epy
-
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError, flag, setting
 from jaxdec.identity import saved as fingerprint
 from jaxdec.loop import data_order, model_checks, scoring_changes
@@ -34,7 +33,7 @@ from jaxdec.workdir.state import TrainState
 from jaxdec.workdir.stored import Saved
 from jaxdec.xla.calls import determinism
 
-with epy.lazy_imports():
+with lazy_imports():
     from jaxdec.contrib.finetuning import tuning_checks
 
 Note = Callable[[str], None]

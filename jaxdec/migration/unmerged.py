@@ -9,11 +9,10 @@ import shutil
 import tempfile
 import weakref
 
-from etils import epy
-
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 
-with epy.lazy_imports():
+with lazy_imports():
     import tensorstore as ts
 
 

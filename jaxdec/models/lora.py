@@ -8,13 +8,13 @@ from collections.abc import Sequence
 import jax
 import jax.numpy as jnp
 import numpy as np
-from etils import epy
 from flax import nnx
 
+from jaxdec._lazy import lazy_imports
 from jaxdec.models.gpt import qkv_order
 from jaxdec.models.node_mesh import StackedParam
 
-with epy.lazy_imports():
+with lazy_imports():
     from jaxdec.contrib.finetuning.models import quantization
 
 

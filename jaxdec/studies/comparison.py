@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
-from etils import epy
 
 from jaxdec import errors, storage
+from jaxdec._lazy import lazy_imports
 from jaxdec.config.metric_names import OF_VALIDATION, on_test
 from jaxdec.loop.results.result import Result
 from jaxdec.studies import conditions, criteria, footnotes, kept_models, quantities, tables, tuning
@@ -17,7 +17,7 @@ from jaxdec.studies.layout import TableLayout
 from jaxdec.studies.outcome import BEST, BYTES, LAST, RATE, SECONDS, Outcome, mean_and_error, usable
 from jaxdec.workdir.estimates import ESTIMATE
 
-with epy.lazy_imports():  # They take a second, and only plots and tables need them.
+with lazy_imports():  # They take a second, and only plots and tables need them.
     import matplotlib
     from matplotlib import figure
 

@@ -6,18 +6,18 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
-from etils import epy
 
+from jaxdec._lazy import lazy_imports
 from jaxdec.errors import ConfigError
 from jaxdec.loop.curves import measure
 from jaxdec.studies import conditions, criteria, tables
 from jaxdec.studies.layout import TableLayout
 from jaxdec.studies.outcome import BEST, BYTES, LAST, RATE, Outcome, status, usable
 from jaxdec.studies.tuning import MethodResult
-
-with epy.lazy_imports():
-    from matplotlib import ticker
 from jaxdec.workdir.estimates import is_estimate
+
+with lazy_imports():
+    from matplotlib import ticker
 
 Rows = Mapping[str, MethodResult]
 Cell = tuple[str, int]  # The name of a row, and the index of a column of conditions.

@@ -9,8 +9,8 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
-from etils import epy
 
+from jaxdec._lazy import lazy_imports
 from jaxdec.errors import ConfigError, setting
 from jaxdec.topology import array_files, blocks, functions, labels, spectrum
 from jaxdec.topology.blocks import Edges
@@ -24,7 +24,7 @@ from jaxdec.topology.core import (
 )
 from jaxdec.topology.redraw import Redrawn
 
-with epy.lazy_imports():
+with lazy_imports():
     import networkx as nx
     import scipy.sparse
 

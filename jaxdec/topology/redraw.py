@@ -6,12 +6,12 @@ import dataclasses
 from collections.abc import Callable
 
 import numpy as np
-from etils import epy
 
+from jaxdec._lazy import lazy_imports
 from jaxdec.topology import blocks, spectrum
 from jaxdec.topology.core import Topology
 
-with epy.lazy_imports():
+with lazy_imports():
     import scipy.sparse
 
 # Some draws of a small directed graph are balanced by chance, so this many are looked at.

@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from etils import epy
 from ml_collections import ConfigDict
 from numpy.typing import ArrayLike
 
 from jaxdec import algorithms, errors, topology
+from jaxdec._lazy import lazy_imports
 from jaxdec.config import factories, random_graphs, switching, validate
 from jaxdec.config.defaults import FIELDS, default_config
 from jaxdec.config.task import OBJECTS, Data, Loss, Model, Task, Trainable
@@ -30,7 +30,7 @@ from jaxdec.topology import Topology, array_files, changing, functions, serializ
 from jaxdec.topology.labels import in_order
 from jaxdec.trainer.experiment import Experiment
 
-with epy.lazy_imports():
+with lazy_imports():
     import networkx as nx
     import scipy.sparse
 

@@ -6,10 +6,10 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from etils import epy
 from ml_collections import ConfigDict
 
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 from jaxdec.config import task
 from jaxdec.config.task import OBJECTS
 from jaxdec.data.sources import EachNode
@@ -32,7 +32,7 @@ from jaxdec.workdir.stored_arrays import mean_of
 from jaxdec.workdir.workdir import saved_config, split_path
 from jaxdec.xla.calls import meshless
 
-with epy.lazy_imports():
+with lazy_imports():
     from jaxdec.contrib.finetuning.models import pretrained
 
 

@@ -5,19 +5,19 @@ import dataclasses
 import json
 from typing import Any, NamedTuple
 
-from etils import epy
 from flax import nnx
 from flax.traverse_util import unflatten_dict
 from ml_collections import ConfigDict
 
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 from jaxdec.data import huggingface
 from jaxdec.errors import CheckpointError, setting
 from jaxdec.models.adapters.flax_nnx import FrozenParam
 from jaxdec.models.gpt import Origin
 from jaxdec.workdir import workdir
 
-with epy.lazy_imports():
+with lazy_imports():
     from jaxdec.contrib.finetuning.models import pretrained
 
 FILE = "pretrained.json"

@@ -17,10 +17,10 @@ from typing import Any
 import jax
 import numpy as np
 from absl import logging
-from etils import epy
 
 from jaxdec import storage
 from jaxdec._arrays import is_key, tree_bytes
+from jaxdec._lazy import lazy_imports
 from jaxdec.errors import ConfigError, flag, print_warning
 from jaxdec.storage import (
     as_checkpoint_error,
@@ -36,7 +36,7 @@ from jaxdec.workdir import (
 )
 from jaxdec.workdir.state import TrainState
 
-with epy.lazy_imports():
+with lazy_imports():
     import orbax.checkpoint as ocp
     import tensorstore as ts
 

@@ -17,14 +17,14 @@ import zlib
 from collections.abc import Iterator
 
 import jax
-from etils import epy
 
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 from jaxdec.errors import DamagedCheckpointError
 from jaxdec.storage import retried
 from jaxdec.workdir.stored_arrays import kvstore_spec
 
-with epy.lazy_imports():
+with lazy_imports():
     import tensorstore as ts
 
 FOLDER = "checksums"

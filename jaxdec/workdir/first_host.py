@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from typing import Any
 
 import jax
-from etils import epy
 
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 from jaxdec._typing import PyTree
 from jaxdec.distributed import hosts
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError, flag, print_warning
@@ -19,7 +19,7 @@ from jaxdec.workdir import array_names, stored, transfer, workdir
 from jaxdec.workdir.checkpoint import Checkpoints, InMemory, Window, as_stored
 from jaxdec.workdir.state import TrainState
 
-with epy.lazy_imports():
+with lazy_imports():
     from jaxdec.workdir import manager, streaming
 
 # NFS may show a new file late. A shared disk that takes even longer only gets slower saves.

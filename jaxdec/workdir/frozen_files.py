@@ -4,14 +4,14 @@ from typing import Any
 
 import jax
 import numpy as np
-from etils import epy
 
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 from jaxdec.storage import retried
 from jaxdec.workdir import array_names, base_model
 from jaxdec.workdir.stored_arrays import open_tree
 
-with epy.lazy_imports():
+with lazy_imports():
     import orbax.checkpoint as ocp
 
 FROZEN = "frozen"  # The subfolder with the parameters that are not trained.

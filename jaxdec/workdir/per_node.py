@@ -13,12 +13,11 @@ import json
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from etils import epy
-
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 from jaxdec.errors import CheckpointError, warn
 
-with epy.lazy_imports():
+with lazy_imports():
     import orbax.checkpoint as ocp
 
 FOLDER = "nodes"

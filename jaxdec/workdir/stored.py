@@ -15,9 +15,9 @@ from typing import Any, Protocol
 import jax
 import jax.numpy as jnp
 import numpy as np
-from etils import epy
 
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 from jaxdec._typing import PyTree
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
 from jaxdec.migration import arrays as migration
@@ -41,7 +41,7 @@ from jaxdec.workdir.stored_arrays import (
     row_of,
 )
 
-with epy.lazy_imports():
+with lazy_imports():
     import orbax.checkpoint as ocp
 
 MILESTONE = "milestone"  # An empty file in a checkpoint that became a milestone after its save.

@@ -9,9 +9,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from etils import epy
 
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 from jaxdec._typing import PyTree
 from jaxdec.migration import unmerged
 from jaxdec.models.adapters.base import is_key, is_overwritten
@@ -19,7 +19,7 @@ from jaxdec.nodes import stacking
 from jaxdec.storage import retried
 from jaxdec.workdir import empty_arrays, evaluation_point
 
-with epy.lazy_imports():
+with lazy_imports():
     import orbax.checkpoint as ocp
     import tensorstore as ts
 

@@ -9,11 +9,10 @@ import os
 import pathlib
 import re
 
-from etils import epy
-
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 
-with epy.lazy_imports():
+with lazy_imports():
     import tensorstore as ts
 
 _TIMEOUT_SECONDS = 30.0

@@ -6,11 +6,11 @@ import sys
 from typing import Any
 
 import numpy as np
-from etils import epy
 
+from jaxdec._lazy import lazy_imports
 from jaxdec.data.vision import images
 
-with epy.lazy_imports():
+with lazy_imports():
     from PIL import ExifTags, Image
 
 BACKGROUND = 128  # The grey behind transparent pixels. Black and white both show on it.

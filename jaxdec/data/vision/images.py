@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
-from etils import epy
 
+from jaxdec._lazy import lazy_imports
 from jaxdec.data.dataset import Batch, IndexableSplit
 from jaxdec.data.vision import jpeg
 from jaxdec.errors import DataError
 
-with epy.lazy_imports():
+with lazy_imports():
     import cykooz_resizer
     from PIL import Image
 

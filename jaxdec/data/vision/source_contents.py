@@ -7,13 +7,12 @@ import itertools
 import pathlib
 from collections.abc import Iterable, Mapping, Sequence
 
-from etils import epy
-
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 from jaxdec.data.vision import appearance, class_folders, record_writer, records
 from jaxdec.data.vision.class_folders import ImageFile, Splits
 
-with epy.lazy_imports():
+with lazy_imports():
     from PIL import Image
 
 # Beside the shards: `of_contents`, and `of_stamps` of the files in which those were last seen.

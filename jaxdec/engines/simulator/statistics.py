@@ -5,11 +5,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
-from etils import epy
 
+from jaxdec._lazy import lazy_imports
 from jaxdec.engines.simulator.ad_psgd import Applied
 
-with epy.lazy_imports():
+with lazy_imports():
     from scipy import sparse
 
 _DENSE = 512  # Up to this many workers, computing all eigenvalues is fast.

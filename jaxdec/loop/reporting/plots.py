@@ -9,7 +9,6 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
-from etils import epy
 from matplotlib import ticker
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -17,13 +16,14 @@ from matplotlib.font_manager import FontProperties
 from matplotlib.textpath import TextToPath
 
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 from jaxdec.errors import warn_on_failure
 from jaxdec.loop.reporting.metrics import LOGGED, logged_by_callbacks
 from jaxdec.topology import Topology, changing
 from jaxdec.topology.labels import are_positions
 from jaxdec.workdir.estimates import ESTIMATE, OF_NODES
 
-with epy.lazy_imports():
+with lazy_imports():
     import networkx as nx
 
 MOST_PANELS = 8

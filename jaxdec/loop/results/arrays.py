@@ -4,17 +4,17 @@ import dataclasses
 from typing import Any
 
 import jax
-from etils import epy
 from flax.traverse_util import unflatten_dict
 
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 from jaxdec.loop.reporting.metrics import history_of, read_records
 from jaxdec.workdir import recalibrated, scale_state, stored
 from jaxdec.workdir.frozen_files import read_frozen
 from jaxdec.workdir.stored_arrays import mean_of
 from jaxdec.workdir.workdir import read_config, read_summary, split_path
 
-with epy.lazy_imports():
+with lazy_imports():
     import orbax.checkpoint as ocp
 
 

@@ -9,12 +9,12 @@ from typing import Any
 import flax.linen as nn
 import jax
 import numpy as np
-from etils import epy
 from flax import nnx
 from jax.typing import DTypeLike
 from ml_collections import ConfigDict
 
 from jaxdec import data, storage
+from jaxdec._lazy import lazy_imports
 from jaxdec._typing import PyTree
 from jaxdec.data.text import token_files
 from jaxdec.errors import ConfigError, warn
@@ -23,7 +23,7 @@ from jaxdec.models.adapters.base import by_name, is_array, is_key
 from jaxdec.storage import as_checkpoint_error, retried
 from jaxdec.xla.platforms import host_device
 
-with epy.lazy_imports():
+with lazy_imports():
     import orbax.checkpoint as ocp
 
     from jaxdec.contrib.finetuning.models import publish

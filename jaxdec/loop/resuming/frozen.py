@@ -5,9 +5,9 @@ from typing import Any
 
 import jax
 import numpy as np
-from etils import epy
 
 from jaxdec import storage
+from jaxdec._lazy import lazy_imports
 from jaxdec._typing import PyTree
 from jaxdec.distributed import hosts
 from jaxdec.errors import CheckpointError
@@ -22,7 +22,7 @@ from jaxdec.workdir.checkpoint import is_saved
 from jaxdec.workdir.frozen_files import FROZEN, has_frozen, open_frozen
 from jaxdec.workdir.stored_arrays import place
 
-with epy.lazy_imports():
+with lazy_imports():
     import orbax.checkpoint as ocp
 
     from jaxdec.contrib.finetuning.models import pretrained
