@@ -61,6 +61,7 @@ os.environ["JAX_COMPILATION_CACHE_DIR"] = str(CACHE / "commands")
 os.environ["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0"
 os.environ["HF_ASSETS_CACHE"] = str(ROOT / ".pytest_cache" / "assets")  # For quantized weights.
 os.environ["XDG_STATE_HOME"] = str(ROOT / ".pytest_cache" / "state")  # For trusted config files.
+os.environ.pop("PYTHON", None)  # `make PYTHON=...` exports it, and job files would run that Python.
 # A command may read an entry that another is still writing, and some tests compare its stderr.
 os.environ["PYTHONWARNINGS"] = "ignore:Error reading persistent compilation cache entry"
 console.SLOW_SECONDS = 1e6  # Otherwise the output of a run would depend on the machine's load.
