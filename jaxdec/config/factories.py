@@ -238,6 +238,18 @@ def _load(name: str, data_dir: str | None, is_synthetic: bool, **fields: Any) ->
         return data.load(name, data_dir, **fields)
 
 
+_forget_datasets = _load.cache_clear
+
+
+@contextmanager
+def sharing_datasets() -> Iterator[None]:
+    """Forgets the loaded datasets at its end, since their files may change afterwards."""
+    try:
+        yield
+    finally:
+        _forget_datasets()
+
+
 def make_dataset(config: ConfigDict, *, abstract: bool = False) -> data.Dataset:
     """Loads the config's dataset, or only its shapes and sizes if `abstract` is true.
 

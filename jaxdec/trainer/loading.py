@@ -10,7 +10,7 @@ from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec._lazy import lazy_imports
-from jaxdec.config import task
+from jaxdec.config import factories, task
 from jaxdec.config.task import OBJECTS
 from jaxdec.data.sources import EachNode
 from jaxdec.errors import ConfigError
@@ -37,6 +37,7 @@ with lazy_imports():
 
 
 @meshless.entry_point
+@factories.sharing_datasets()
 @device_memory.explaining_model()
 def load(workdir: storage.PathLike, model: Any = None, *, trust_code: bool = False) -> Result:
     """Loads the result of a run from a checkpoint in its workdir.

@@ -10,7 +10,7 @@ import numpy as np
 from ml_collections import ConfigDict
 
 from jaxdec import engines, storage
-from jaxdec.config import ignored
+from jaxdec.config import factories, ignored
 from jaxdec.config.completion import complete_config, with_overrides
 from jaxdec.config.task import Data, Lines, Loss, Model, Trainable
 from jaxdec.console import screen, silenced
@@ -253,6 +253,7 @@ def release_memory() -> None:
 
 
 @meshless.entry_point
+@factories.sharing_datasets()
 def evaluate_checkpoint(config: ConfigDict, folder: storage.PathLike) -> dict[str, Any]:
     """Evaluates the newest checkpoint in a workdir without writing anything.
 
@@ -306,6 +307,7 @@ def _evaluated(
 
 
 @meshless.entry_point
+@factories.sharing_datasets()
 def train_and_evaluate(
     config: ConfigDict, folder: storage.PathLike, world: World | None = None
 ) -> dict[str, Any]:

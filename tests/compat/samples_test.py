@@ -53,6 +53,8 @@ def test_a_sample_loads_reports_and_exports(name, tmp_path, monkeypatch, request
     runs.point_at_pretrained(folder := tmp_path / name)
     monkeypatch.chdir(tmp_path / sample)
     monkeypatch.setenv("TFDS_DATA_DIR", "data")
+    if pathlib.Path("data.tar.gz").exists():
+        shutil.unpack_archive("data.tar.gz", filter="data")
     request.addfinalizer(lambda: sys.modules.pop("objective", None))  # sweep_0_11 imports it.
     before = runs.contents(folder)
 

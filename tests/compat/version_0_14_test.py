@@ -105,6 +105,13 @@ def test_the_run_of_a_built_in_model_recognizes_its_images(recwarn):
         assert summary[name] == pytest.approx(1.738352, rel=1e-4)
 
 
+def test_loading_does_not_reuse_the_dataset_of_an_earlier_call(recwarn):
+    assert jaxdec.load("built_in").summary["eval/loss"] == pytest.approx(1.738352, rel=1e-4)
+    shutil.rmtree("data")
+    with pytest.raises(jaxdec.errors.ConfigError, match="'photos' is unknown"):
+        jaxdec.load("built_in")
+
+
 def test_the_prepared_images_have_validation_and_test_data():
     photos = jaxdec.data.load("photos", "data")
     assert (len(photos.train), len(photos.validation), len(photos.test)) == (12, 3, 6)
