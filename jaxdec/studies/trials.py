@@ -566,7 +566,7 @@ class _Turn(contextlib.ExitStack):
     def end_if_saved(self, following: "_Turn") -> None:
         """Calls `end`, unless that would wait for the disk."""
         busy = [store.checkpoints.is_busy() for store in self._stores.values()]
-        if busy and not JAX_PROCESSES.any(any(busy)):
+        if busy and not any(busy):
             self.end(following)
 
     def end(self, following: "_Turn | None" = None) -> None:
