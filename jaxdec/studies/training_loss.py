@@ -17,6 +17,7 @@ from jaxdec import storage
 from jaxdec._arrays import weighted_mean
 from jaxdec._typing import PyTree
 from jaxdec.data import sources
+from jaxdec.errors import CheckpointError
 from jaxdec.run import device_memory
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
@@ -67,9 +68,13 @@ def compute(run: Run, mean: PyTree, folder: storage.Path | None) -> dict[str, fl
             weights *= np.repeat(run.program.count_examples(), settings.accumulate)
         if settings.scored is not None:
             weights *= np.repeat(settings.scored[list(run.data.own_nodes)], settings.accumulate)
-    own = json.dumps(np.concatenate(scores, axis=1).tolist())
-    losses, weights = np.concatenate(list(map(json.loads, run.processes.gather(own))), axis=1)
-    found = {TRAINING_LOSS: float(weighted_mean(losses, weights))}
-    if folder is not None and run.processes.is_first:
-        workdir.write_json(folder / workdir.TRAINING_LOSS, found)
-    return found
+    gathered = run.processes.gather(json.dumps(np.concatenate(scores, axis=1).tolist()))
+
+    def average() -> dict[str, float]:  # Only the first process has gathered anything.
+        losses, weights = np.concatenate(list(map(json.loads, gathered)), axis=1)
+        found = {TRAINING_LOSS: float(weighted_mean(losses, weights))}
+        if folder is not None:
+            workdir.write_json(folder / workdir.TRAINING_LOSS, found)
+        return found
+
+    return run.processes.on_first(average, CheckpointError)

@@ -107,6 +107,22 @@ def test_mpi_processes_that_are_stopped_while_python_starts_are_retried(
     launch.finish(75)
 
 
+def test_all_processes_choose_a_rate_by_the_training_loss(cluster, tmp_path):
+    text = """
+import jaxdec, numpy as np, optax
+jaxdec.initialize()
+x = np.arange(8, dtype="f")
+study = jaxdec.compare(
+    np.zeros((), "f"), lambda w, x: ((w - x) ** 2).mean(), variants={"a": {}}, train=x, test=x,
+    optimizer=optax.sgd, learning_rates=[0, 0.5, 1.5], nodes=2, batch_size=8, steps=1, seeds=1,
+)
+print("losses", [round(loss, 3) for loss in study.tuning["a"].values()])
+"""
+    output = cluster.head.run("jaxdec", "launch", "--processes=2", *_script(tmp_path, text))
+    # The mean model is 7 times the rate, and the loss is 5.25 + (model − 3.5)².
+    assert output.count("losses [17.5, 5.25, 54.25]") == 2, output
+
+
 def test_an_mpi_job_fails_if_a_process_is_killed_after_training(cluster, tmp_path):
     text = """
 import os, jaxdec
