@@ -10,21 +10,22 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdec.algorithms import blocks, linear, stability
+from jaxdec.algorithms import blocks, linear, rescaling, stability
 from jaxdec.gossip import Gossip
 from jaxdec.gossip.buffers import Mixer
 
 
 class DecentlamState(NamedTuple):
-    """State of `decentlam`."""
+    """State of `decentlam` with `rescale_momentum=False`."""
 
-    velocity: optax.Updates  # The momentum times the learning rate, v = γ m.
+    velocity: optax.Updates  # The momentum buffer v.
 
 
 class RescaledState(NamedTuple):
-    """State of `decentlam` with `rescale_momentum=True`."""
+    """State of `decentlam`."""
 
-    momentum: optax.Updates  # The paper's m, which has the scale of a gradient.
+    velocity: optax.Updates  # The paper's momentum times the last learning rate, v = γ m.
+    last_rate: jax.Array  # The learning rate of the last step, a scalar.
 
 
 def decentlam(
@@ -37,13 +38,14 @@ def decentlam(
     weight_decay: float = 0.0,
     clip_norm: float | None = None,
     decay: blocks.Decay = "all",
-    rescale_momentum: bool = False,
+    rescale_momentum: bool = True,
 ) -> optax.GradientTransformationExtraArgs:
     """Creates DecentLaM, a momentum SGD whose bias on non-IID data does not grow with momentum.
 
     Let X be the parameters, G the gradients, W the mixing matrix, γ the learning rate and β the
-    momentum coefficient. The update is v ← β v + d; X ← X − v, where v is the momentum buffer.
-    The direction d depends on `order`:
+    momentum coefficient. The update is v ← β r v + d; X ← X − v, where v is the momentum buffer
+    and r is the ratio of γ to the last step's rate, but at most 2. The direction d depends on
+    `order`:
 
     - "atc" (adapt, then combine): d = X − W (X − γ G).
     - "awc" (adapt while communicating): d = X − W X + γ G. Gossip then overlaps with the gradient
@@ -57,8 +59,10 @@ def decentlam(
     Momentum also amplifies the rounding of messages. "int2" is therefore refused, and "int4" needs
     a stable graph and β ≤ 0.95, or β ≤ 0.9 with `nesterov`.
 
-    See Yuan et al., arXiv 2104.11981. The paper has only "atc", and stores m = v/γ. Its steps
-    differ from the default's once γ has changed, and `rescale_momentum` selects them.
+    See Yuan et al., arXiv 2104.11981. The paper has only "atc", and stores m = v/γ. The steps
+    are the paper's while γ is positive and at most doubles per step. On one node, they are then
+    those of momentum SGD. The bound on r keeps a warm restart from blowing up the momentum. Where γ
+    is 0, the nodes only gossip.
 
     Args:
       gossip: The gossip operator. Its matrix W should be symmetric, and ideally positive definite.
@@ -70,9 +74,8 @@ def decentlam(
       weight_decay: The L2 coefficient λ. The term λ X is added to the gradient.
       clip_norm: If set, each node's gradient is clipped to this global norm.
       decay: The parameters to decay: "all", or "matrices" for those with at least two axes.
-      rescale_momentum: Whether to update m ← β m + d/γ; X ← X − γ m, so that a new γ also scales
-        the accumulated momentum. Where γ is 0, m ← β m and X stays. The differences between nodes
-        enter m divided by γ, so do not raise γ abruptly after it has decayed to almost 0.
+      rescale_momentum: Whether a new γ also scales the accumulated momentum, as in the paper. If
+        False, r is 1, so that each gradient keeps the rate of its own step.
 
     Returns:
       An optax transform. Call its `update` inside a function that runs on each node, such as one
@@ -97,11 +100,13 @@ def decentlam(
     _check_rounding(gossip, momentum, nesterov)
     stability.check("decentlam", gossip, transition, momentum)
     mixer = Mixer(gossip)
-    state_type = RescaledState if rescale_momentum else DecentlamState
 
     def init_fn(params: optax.Params) -> optax.OptState:
         steps, velocity = jnp.zeros([], jnp.int32), optax.tree.zeros_like(params)
-        return mixer.wrap(blocks.SteppedState(steps, state_type(velocity)), mixer.init(params))
+        inner: RescaledState | DecentlamState = DecentlamState(velocity)
+        if rescale_momentum:
+            inner = RescaledState(velocity, rescaling.initial_rate(params))
+        return mixer.wrap(blocks.SteppedState(steps, inner), mixer.init(params))
 
     def update_fn(
         updates: optax.Updates,
@@ -114,7 +119,7 @@ def decentlam(
     ) -> tuple[optax.Updates, optax.OptState]:
         del extra
         blocks.need_params("decentlam", params)
-        (steps, (velocity,)), buffers = mixer.unwrap(state)
+        (steps, inner), buffers = mixer.unwrap(state)
         phase = blocks.phase_of(gossip, phase, steps)
         updates = blocks.cast_like(updates, params)
         rate = blocks.rate_at(learning_rate, steps)
@@ -129,19 +134,20 @@ def decentlam(
             sent = params
         delta, buffers = mixer.mix(sent, buffers, phase, key, after=grads)
         step = blocks.add(step, delta)
-        if rescale_momentum:  # d/γ takes the place of d, and m that of v.
-            step = jax.tree.map(lambda x: _per_rate(x, rate), step)
 
-        velocity = blocks.subtract(blocks.scale(momentum, velocity), step)  # v ← β v + d
+        kept: float | jax.Array = momentum
+        if rescale_momentum:
+            ratio, last_rate = rescaling.factor(rate, inner.last_rate)
+            kept = jnp.asarray(momentum, ratio.dtype) * ratio
+            inner = inner._replace(last_rate=last_rate)
+        velocity = blocks.subtract(blocks.scale(kept, inner.velocity), step)  # v ← β r v + d
         if nesterov:  # X ← X − (β v + d)
             change = blocks.subtract(step, blocks.scale(momentum, velocity))
         else:  # X ← X − v
             change = blocks.scale(-1.0, velocity)
-        if rescale_momentum:  # X ← X − γ m
-            change = blocks.scale(rate, change)
 
         change = blocks.mark_overflow(change, updates, gossip)
-        state = blocks.SteppedState(optax.safe_increment(steps), state_type(velocity))
+        state = blocks.SteppedState(optax.safe_increment(steps), inner._replace(velocity=velocity))
         return change, mixer.wrap(state, buffers)
 
     core = optax.GradientTransformationExtraArgs(init_fn, update_fn)
@@ -150,12 +156,6 @@ def decentlam(
             optax.chain(optax.scale_by_trust_ratio(trust_coefficient=0.001), core)
         )
     return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)
-
-
-def _per_rate(x: jax.Array, rate: float | jax.Array) -> jax.Array:
-    """Returns x / rate, or zeros if the rate is 0."""
-    moves, gamma = blocks.divisor(rate, x.dtype)
-    return jnp.where(moves, x / gamma, 0)
 
 
 def _check_rounding(gossip: Gossip, momentum: float, nesterov: bool) -> None:

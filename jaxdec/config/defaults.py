@@ -293,8 +293,8 @@ FIELDS: dict[str, tuple[object, str]] = {
     "algorithm.lars": (bool, "Use layer-wise adaptive learning rates, LARS (decentlam)."),
     "algorithm.rescale_momentum": (
         bool,
-        "Let a new learning rate also scale the accumulated momentum, as the paper does "
-        "(decentlam).",
+        "Let a new learning rate also scale the accumulated momentum, as in the paper; on by "
+        "default (decentlam).",
     ),
     "algorithm.slow_momentum": (float, "Momentum β of the outer steps (slowmo)."),
     "algorithm.slow_learning_rate": (float, "Learning rate α of the outer steps (slowmo)."),

@@ -7,7 +7,7 @@ import dataclasses
 import functools
 import inspect
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -100,6 +100,11 @@ def with_graph(config: ConfigDict) -> ConfigDict:
         with_overrides(config, topology=fields) for fields in stable_graphs.for_unnamed(config)
     )
     return next(itertools.filterfalse(_obstacle, others), usual)
+
+
+def leaves_momentum_open(algorithm: Mapping[str, Any] | ConfigDict) -> bool:
+    """Returns whether a config's group "algorithm" names DecentLaM, but no form of its momentum."""
+    return algorithm.get("name") == "decentlam" and algorithm.get("rescale_momentum") is None
 
 
 def _obstacle(config: ConfigDict) -> str | None:

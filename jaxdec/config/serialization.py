@@ -81,8 +81,11 @@ def without_source(config: ConfigDict) -> Fields:
 
 
 def _as_json(config: ConfigDict) -> Fields:
-    """Returns a config's fields as JSON values, with the graph that it selects."""
-    return json.loads(factories.with_graph(config).to_json())
+    """Returns a config's fields as JSON values, with the graph and the momentum that it selects."""
+    fields = json.loads(factories.with_graph(config).to_json())
+    if factories.leaves_momentum_open(fields["algorithm"]):
+        fields["algorithm"]["rescale_momentum"] = True
+    return fields
 
 
 def to_config(saved: Fields, folder: storage.Path | None = None) -> ConfigDict:
@@ -166,7 +169,7 @@ def fields_of(config: ConfigDict) -> Fields:
 
 def identity(config: ConfigDict) -> Fields:
     """Returns the config fields that identify a run, in a form that an upgrade does not change."""
-    fields = by_dotted_name(_as_json(config)) | _UNSET
+    fields = by_dotted_name(json.loads(factories.with_graph(config).to_json())) | _UNSET
     own = {name: fields.pop(f"task.{name}") for name in ("file", "source")}
     fields["task.file"] = task.label(own)
     return unflatten_dict(migration.without_later_fields(fields, config), sep=".")

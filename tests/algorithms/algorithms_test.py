@@ -108,29 +108,6 @@ def test_warmup_from_zero_equals_oracle_with_separate_nodes(key):
     np.testing.assert_allclose(models, expected, rtol=0, atol=1e-10 * np.abs(expected).max())
 
 
-@pytest.mark.parametrize("lift", execution_modes.LIFTS)
-@pytest.mark.parametrize(("nesterov", "order"), [(False, "atc"), (True, "atc"), (True, "awc")])
-@pytest.mark.gpu("True-atc-simulate")
-def test_rescaled_decentlam_equals_the_paper_while_the_rate_changes(nesterov, order, lift):
-    """The rate warms up from 0, pauses at 0 while there is momentum, and drops to a tenth."""
-    rates = np.array([0, 0.005, 0.01, 0.015, 0.02, 0.02, 0, 0.02, 0.02, 0.002, 0.002, 0.002])
-    topology, (W,) = _topology("ring")
-    options = dict(momentum=0.8, nesterov=nesterov, order=order, weight_decay=0.05)
-    problem = lambda _: W, X0, reference.least_squares_gradient(A, B), rates.item, len(rates)
-    expected = reference.trajectory("rescaled_decentlam", *problem, **options)
-    with jax.enable_x64(True):
-        tx = jaxdec.algorithms.decentlam(
-            jaxdec.Gossip(topology, allow_unstable=True),
-            jnp.asarray(rates).take,
-            rescale_momentum=True,
-            **options,
-        )
-        models = execution_modes.run(tx, topology, lift, X0, (A, B), len(rates), "strict")
-    np.testing.assert_allclose(models, expected, rtol=0, atol=1e-12)
-    np.testing.assert_array_equal(models[[1, 7]], models[[0, 6]])
-    assert abs(reference.trajectory("decentlam", *problem, **options)[-1] - models[-1]).max() > 0.1
-
-
 @pytest.mark.slow
 @pytest.mark.weekly("allreduce_l*", "*_atc", "*_awc", "*_dmsgd", "*_lars")
 @pytest.mark.parametrize("key", execution_modes.ALGORITHMS)

@@ -43,15 +43,6 @@ def test_a_resume_without_the_check_uses_a_new_injected_rate(tmp_path):
     assert result.model["w"] == pytest.approx(1 - 0.9 * 0.5)
 
 
-@pytest.mark.slow
-def test_rescaled_momentum_refuses_a_sharp_rise_of_the_rate(tmp_path):
-    fields = dict(optimizer="decentlam", algorithm={"rescale_momentum": True}, schedule="cosine")
-    _fit(workdir=tmp_path, steps=40, checkpoint_every=20, **fields)
-    with pytest.raises(ConfigError, match=r"raises the learning rate from 1\.5e-06 to 0\.0005"):
-        _fit(restore=tmp_path, steps=80, **fields)
-    _fit(restore=tmp_path / "checkpoints/20", steps=80, **fields)
-
-
 def test_the_state_of_another_optimizer_is_refused_by_name(tmp_path):
     _fit(workdir=tmp_path / "a")
     with pytest.raises(ConfigError, match=r"0\.mu\.w is missing in the checkpoint"):

@@ -219,17 +219,29 @@ def _gradient_tracking(s, t, X, G, W, lr):
     return W @ (X - lr * s["Y"])
 
 
-def _decentlam(s, t, X, G, W, lr, *, momentum, nesterov=False, lars=False, order="atc"):
+def _growth(s, lr):
+    """Returns the factor by which the rate has changed, but at most 2, and notes the rate."""
+    last, s["last_rate"] = s["last_rate"], lr
+    return 1.0 if lr == last else 2.0 if lr > 2 * last else lr / last
+
+
+def _decentlam(
+    s, t, X, G, W, lr, *, momentum, nesterov=False, lars=False, order="atc", rescale_momentum=True
+):
     if lars:
         G = _trust(X, G, 0.001) * G
     difference = X - (W @ (X - lr * G) if order == "atc" else W @ X - lr * G)
-    s["v"] = momentum * s["v"] + difference
+    growth = _growth(s, lr)
+    s["v"] = momentum * (growth if rescale_momentum else 1) * s["v"] + difference
     return X - (momentum * s["v"] + difference if nesterov else s["v"])
 
 
-def _rescaled_decentlam(s, t, X, G, W, lr, *, momentum, nesterov=False, order="atc"):
+def _papers_decentlam(s, t, X, G, W, lr, *, momentum, nesterov=False, lars=False, order="atc"):
+    """The recursion as the paper writes it, which needs a positive rate."""
+    if lars:
+        G = _trust(X, G, 0.001) * G
     mixed = W @ (X - lr * G) if order == "atc" else W @ X - lr * G
-    corrected = (X - mixed) / lr if lr else 0 * X
+    corrected = (X - mixed) / lr
     s["m"] = momentum * s["m"] + corrected
     return X - lr * (momentum * s["m"] + corrected if nesterov else s["m"])
 
@@ -336,7 +348,7 @@ COUPLED = {
     "qg_dmsgd": _qg_dmsgd,
     "d2_dmsgd": _d2_dmsgd,
     "decentlam": _decentlam,
-    "rescaled_decentlam": _rescaled_decentlam,
+    "papers_decentlam": _papers_decentlam,
     "gradient_tracking": _gradient_tracking,
     "choco": _choco,
     "deep_squeeze": _deep_squeeze,

@@ -70,7 +70,11 @@ ALGORITHMS = {
     "injected": (reference._awc_dmsgd, 1, {"momentum": MOMENTUM}),
     "periodic": (_periodic, 1, {"momentum": MOMENTUM}),
     "decentlam": (reference._decentlam, 1, {"momentum": MOMENTUM}),
-    "rescaled_decentlam": (reference._rescaled_decentlam, 1, {"momentum": MOMENTUM}),
+    "unscaled_decentlam": (
+        reference._decentlam,
+        1,
+        dict(momentum=MOMENTUM, rescale_momentum=False),
+    ),
     "gradient_tracking": (reference._gradient_tracking, 2, {}),
     "momentum_tracking": (reference._momentum_tracking, 2, {"momentum": MOMENTUM}),
     "exact_diffusion": (reference._exact_diffusion, 1, {"momentum": MOMENTUM}),

@@ -307,7 +307,7 @@ def _allowed(setting, algorithm):
     if setting.graph == "failing":  # A mesh and references would compile each of its graphs.
         wire_dtype = "int8" if setting.wire_dtype in ("int4", "int2") else setting.wire_dtype
         setting = dataclasses.replace(setting, lift="simulate", wire_dtype=wire_dtype)
-    has_references = algorithm in ("optax", "injected", "decentlam", "rescaled_decentlam")
+    has_references = algorithm in ("optax", "injected", "decentlam", "unscaled_decentlam")
     if setting.has_few_bits and has_references and setting.participation == 1:
         if algorithm.endswith("decentlam"):
             setting = dataclasses.replace(setting, wire_dtype="int4")
@@ -463,8 +463,7 @@ def _optimizer(life, setting):
         sgd = optax.sgd(rate, **options)
         return {"optimizer": lambda gossip: jaxdec.algorithms.push_sum(sgd, gossip)}
     name, options = life.algorithm, options | {"learning_rate": rate, "weight_decay": 0.0}
-    if name == "rescaled_decentlam":
-        name, options = "decentlam", options | {"rescale_momentum": True}
+    name = name.removeprefix("unscaled_")
     if name == "choco":
         options |= {"compressor": "top_k", "keep": 1.0}
     if life.is_wrapped:
@@ -767,7 +766,7 @@ def _rescaled_life():
         Call(True, dataclasses.replace(fewer, rate=0.03), 3, None, 1, 0.0, {}),
     ]
     model = Model((KERNEL, ("mask",)), False, False, False, False)
-    return Life(model, "rescaled_decentlam", *[False] * 4, calls)
+    return Life(model, "decentlam", *[False] * 4, calls)
 
 
 def _named_life():
@@ -837,7 +836,7 @@ def test_a_chosen_run_keeps_its_meaning(life, tmp_path):
     check_life(life, _predict(life), tmp_path)
 
 
-def test_rescaled_decentlam_keeps_its_meaning(tmp_path):
+def test_decentlam_keeps_its_meaning(tmp_path):
     life = _rescaled_life()
     check_life(life, _predict(life), tmp_path)
 

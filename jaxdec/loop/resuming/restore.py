@@ -9,10 +9,10 @@ from ml_collections import ConfigDict
 from jaxdec import storage
 from jaxdec._typing import PyTree
 from jaxdec.config import serialization
-from jaxdec.config.factories import differences, make_schedule
+from jaxdec.config.factories import differences
 from jaxdec.data import ranges
 from jaxdec.distributed import hosts
-from jaxdec.errors import ConfigError, setting, warn
+from jaxdec.errors import ConfigError, setting
 from jaxdec.loop.resuming import conversion, node_labels
 from jaxdec.run.program import Program
 from jaxdec.run.run import Run
@@ -21,7 +21,6 @@ from jaxdec.workdir.state import TrainState
 from jaxdec.workdir.stored import StoredState
 
 _SETS = ("averaged", "counters")  # Fields of a `Conversion`.
-_LARGEST_RISE = 100
 
 
 @dataclasses.dataclass(frozen=True)
@@ -62,8 +61,6 @@ def _locate(
             f"{setting('restore')}={folder} is at step {saved.step} already; set "
             f"{setting('steps')} above that step to train further"
         )
-    if config.algorithm.rescale_momentum:
-        _check_rise_of_rate(folder, saved.step, config)
     # The config has the saved run's own ranges, and the position has those that it inherited.
     named = ranges.parse(workdir.read_config(folder, str(folder))["skip_batches"])
     named += ranges.parse((saved.log().get("data") or {}).get("named"))
@@ -75,20 +72,6 @@ def _locate(
             f"{setting('restore')}={remedies.to_restore(folder)}/checkpoints/STEP"
         )
     return saved.step, saved.nodes
-
-
-def _check_rise_of_rate(folder: storage.Path, step: int, config: ConfigDict) -> None:
-    """Refuses to multiply a momentum that was divided by a rate of almost 0 by a far larger one."""
-    before = float(make_schedule(workdir.saved_config(folder, str(folder)))(step - 1))
-    if before and (now := float(make_schedule(config)(step))) > _LARGEST_RISE * before:
-        problem = (
-            f"{setting('restore')}={folder} raises the learning rate from {before:.2g} to "
-            f"{now:.2g}, at which algorithm.rescale_momentum=True can diverge; restore an earlier "
-            "checkpoint"
-        )
-        if not config.allow_unstable:
-            raise ConfigError(f"{problem}, or set {setting('allow_unstable')}=True")
-        warn(problem)  # The option may have been set for another reason.
 
 
 def conversion_from(source: SourceCheckpoint, run: Run) -> conversion.Conversion:
