@@ -16,6 +16,7 @@ from rich.console import Console
 _IS_SILENCED = contextvars.ContextVar("is_silenced", default=False)
 NOTEBOOK_SECONDS = 0.25  # The shortest time between two updates in a notebook.
 SLOW_SECONDS = 5.0
+LINE_SECONDS = 20.0  # The shortest time between two lines of progress.
 
 
 @contextlib.contextmanager
@@ -128,3 +129,22 @@ class ProgressBar:
         bar = f'<progress value="{self.completed}" max="{task.total}"></progress>'
         label = f'<samp style="white-space: pre-wrap">{html.escape(text)}</samp>'
         return {"text/plain": text, "text/html": f"<div>{bar} {label}</div>"}
+
+
+class ProgressLines(ProgressBar):
+    """A progress bar that prints lines where no bar can be shown, as in a job's log file."""
+
+    def __init__(self, console: Console, title: str, total: int):
+        super().__init__(console, title, total)
+        self._console, self._title, self._total = console, title, total
+        self._began = self._printed = time.monotonic()
+
+    def advance(self, steps: int = 1) -> None:
+        super().advance(steps)
+        now = time.monotonic()
+        is_due = now >= self._printed + LINE_SECONDS or self.completed == self._total
+        if steps > 0 and is_due and not self.is_shown:
+            self._printed = now
+            elapsed = datetime.timedelta(seconds=round(now - self._began))
+            percent = 100 * self.completed // self._total
+            self._console.print(f"{self._title}: {percent} % after {elapsed}", soft_wrap=True)

@@ -16,11 +16,10 @@ from typing import Any
 
 import cloudpickle
 from ml_collections import ConfigDict
-from rich.progress import track
 
 from jaxdec import storage
 from jaxdec.config import permissions, trust
-from jaxdec.console import screen, silenced
+from jaxdec.console import ProgressLines, screen, silenced
 from jaxdec.distributed import gpu_memory, signals
 from jaxdec.errors import ConfigError, DeviceMemoryError, TrainingInterruptedError
 from jaxdec.identity import own_modules, saved
@@ -101,13 +100,14 @@ def train(
     with (
         signals.with_handler(signal.SIGTERM, lambda *_: running.close()),
         ProcessPoolExecutor(jobs, context, _start_job, arguments) as pool,
+        ProgressLines(screen(), f"{len(requests)} runs", len(requests)) as bar,
     ):
         started = [pool.submit(_job, batch, folder) for batch in batches]
         try:
-            for future in track(
-                as_completed(started), "batches of runs", len(started), transient=True
-            ):
-                yield cloudpickle.loads(future.result())
+            for future in as_completed(started):
+                ended = cloudpickle.loads(future.result())
+                bar.advance(len(ended))
+                yield ended
         except BaseException as error:
             pool.shutdown(wait=False, cancel_futures=True)
             if running.closed or isinstance(error, TrainingInterruptedError):

@@ -14,7 +14,7 @@ from rich.console import Console
 
 from jaxdec import engines, storage
 from jaxdec._arrays import tree_bytes
-from jaxdec.console import ProgressBar, silenced
+from jaxdec.console import ProgressBar, ProgressLines, silenced
 from jaxdec.errors import CheckpointError, ConfigError, TrainingDivergedError
 from jaxdec.identity import traces
 from jaxdec.loop import batched, idle_devices, lifecycle, lockstep, memory_check, messages
@@ -306,7 +306,7 @@ def train(families: Sequence[TrialFamily], console: Console) -> Iterator[Sequenc
 
     count = sum(len(family.trials) for family in families)
     total = sum(len(family.trials) * family.steps for family in families)
-    bar = ProgressBar(console, f"{count} runs", total)
+    bar = ProgressLines(console, f"{count} runs", total)
 
     def at_once(some: Sequence[_Batch]) -> Iterator[list[Trial]]:
         with silenced():
