@@ -87,6 +87,7 @@ class Comparison:
         x: str | None = None,
         y: str | Sequence[str] | None = None,
         *,
+        reach: float | str | None = None,
         link: str | Sequence[str] | None = None,
         compute_seconds: float | None = None,
         yscale: str | None = None,
@@ -108,6 +109,8 @@ class Comparison:
             the nodes' own models. Defaults to the test loss, or to the training loss if there is no
             test set. Those of a list, or of a string with commas, share a figure. They share their
             panels too if they measure the same, such as a loss.
+          reach: If `x` is a field, draws the cost until the first metric is this good, in place of
+            the final scores. The cost is in seconds on the virtual clock, and otherwise in steps.
           link: The rate of each host's network link, such as "1Gbit/s", for `x="seconds"`. Each
             rate of a list, or of a string with commas, gets its own panels.
           compute_seconds: The time of one node's step without communication, for `x="seconds"`.
@@ -127,7 +130,13 @@ class Comparison:
             rows = {each.name(): each for row in self.rows.values() for each in row.along(field)}
             is_validation = all(run.is_validated for row in rows.values() for run in row.runs)
             titles = {name: criteria.title(name, is_validation=is_validation) for name in metrics}
-            drawn = figures.finals(rows, field, titles)
+            if reach is None:
+                drawn = figures.finals(rows, field, titles)
+            else:
+                axis, unit = self._axis(self._x(x), link=None, compute_seconds=None)
+                found, _ = quantities.costs_of_runs(rows, metrics[0], reach, axis)
+                title = f"{quantities.cost_title(unit, reach)} {titles[metrics[0]]}"
+                drawn = figures.costs(rows, field, title, found)
         else:
             axes, xlabel = self._axes(x := self._x(x), link, compute_seconds)
             drawn = figures.curves(self.rows, x, {k: self._title(k) for k in metrics}, axes, xlabel)
@@ -153,7 +162,8 @@ class Comparison:
           x: As for `plot`. Unless it is a field, it is also the unit of `reach`.
           y: As for `plot`. A table ranks by the first metric, to which `reach` applies too.
           reach: Adds the cost until the first evaluation at which `y` is this good. If `y` is
-            neither a loss nor an accuracy, give the direction, as in ">=27".
+            neither a loss nor an accuracy, give the direction, as in ">=27". A figure against
+            a field then shows that cost.
           link: As for `plot`. In a table, each rate gets its own column of seconds.
           compute_seconds: As for `plot`.
           yscale: As for `plot`.
@@ -167,7 +177,7 @@ class Comparison:
         time: Any = {"link": link, "compute_seconds": compute_seconds}
         if suffix in FIGURES:
             with matplotlib.rc_context({"pdf.fonttype": 42}):  # Publishers refuse Type 3 fonts.
-                drawn = self.plot(x, y, yscale=yscale, ylim=ylim, **time)
+                drawn = self.plot(x, y, reach=reach, yscale=yscale, ylim=ylim, **time)
                 drawn.savefig(file, format=suffix[1:], dpi=200)
             return
         if suffix == ".csv":

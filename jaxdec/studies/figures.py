@@ -23,6 +23,7 @@ from jaxdec.studies.quantities import Axis, Rows
 WIDTH = 5.5  # inches
 SCALES = ("linear", "log")
 _UNITS = {"bytes": "B", "tokens": "", "examples": ""}  # These axes count in k, M and G.
+_COST = "cost to reach"  # It takes the place of a metric in a figure of costs.
 _BLOWN_UP = 100  # times the median
 Titles = Mapping[str, str]  # The metrics to draw, with what the figure calls them.
 _Positions = Callable[[Outcome, Sequence[int]], Any]
@@ -86,6 +87,31 @@ def finals(rows: Rows, field: str, titles: Titles) -> Figure:
 
     A method that lacks the field gets a level line.
     """
+
+    def scores(name: str, y: str) -> list[float]:
+        return [run.final(y) for run in usable(rows[name].runs)]
+
+    return _against(rows, field, titles, scores, status)
+
+
+def costs(rows: Rows, field: str, title: str, found: Mapping[str, Sequence[float]]) -> Figure:
+    """Draws the costs of each method's runs against a field. A row without costs has no point."""
+    missed = {id(run) for name, row in rows.items() if name not in found for run in row.runs}
+
+    def note(runs: Sequence[Outcome]) -> str:
+        return "not always reached" if missed.intersection(map(id, runs)) else ""
+
+    return _against(rows, field, {_COST: title}, lambda name, _: found.get(name, ()), note)
+
+
+def _against(
+    rows: Rows,
+    field: str,
+    titles: Titles,
+    samples: Callable[[str, str], Sequence[float]],
+    describe: Callable[[Sequence[Outcome]], str],
+) -> Figure:
+    """Draws the mean of `samples(row, metric)`. `describe` notes what a method's runs lack."""
     layout = TableLayout(rows, [field])
     figure, panels = _panels(layout, titles)
     placed = {k: x for k, x in rows.items() if field in x.condition or field in x.settings}
@@ -98,11 +124,11 @@ def finals(rows: Rows, field: str, titles: Titles) -> Figure:
             points = sorted((positions[name], name) for name in names if name in positions)
             ends = [(end(positions.values()), names[0]) for end in (min, max)]
             xs, drawn = zip(*(points or ends), strict=True)
-            each = [[run.final(y) for run in usable(rows[name].runs)] for name in drawn]
+            each = [samples(name, y) for name in drawn]
             mean, error = np.transpose([mean_and_error(own or [math.nan]) for own in each])
             runs = [run for name in names for run in rows[name].runs]
             is_other = has_tests and any(run.is_validated for run in runs)
-            note = ", ".join(filter(None, ["on validation data" * is_other, status(runs)]))
+            note = ", ".join(filter(None, ["on validation data" * is_other, describe(runs)]))
             style |= {"marker": style["marker"] if points else "", "markersize": 3}
             axes.plot(xs, mean, **style)
             _name_last_line(axes, f"{method} ({note})" if note else method, titles, y)
@@ -217,7 +243,7 @@ def _panels(
             index, shared = k * down * across + i + 1, figure.axes[-1] if i else None
             axes = figure.add_subplot(down * len(kinds), across, index, sharey=shared)
             if layout.fields or link:
-                title = conditions.row_name(link, dict(zip(layout.fields, values, strict=True)))
+                title = conditions.row_name(link, values)
                 text = textwrap.fill(title.removeprefix(", "), 66 // across)
                 axes.set_title(text, fontsize=9, **plots.AS_TEXT)
                 axes.tick_params(labelsize=8, labelleft=i % across == 0)
@@ -249,7 +275,7 @@ def _labelled(figure: Figure, panels: Sequence[_Panel], titles: Titles, xlabel: 
     for axes, metrics, *_ in panels:
         is_first = (place := axes.get_subplotspec()) is not None and place.is_first_col()
         own = ylabel(metrics) if len(panels) == 1 or (is_first and not has_one_kind) else ""
-        is_log = _kind(metrics[0]).endswith(("loss", "consensus_distance"))
+        is_log = _kind(metrics[0]).endswith(("loss", "consensus_distance", _COST))
         plots.label_axes(axes, xlabel * (len(panels) == 1), own, log=is_log)
     if len(panels) > 1:
         figure.supxlabel(xlabel, fontsize=10, **plots.AS_TEXT)

@@ -23,7 +23,8 @@ class TableLayout:
       method: The method of each row, by the row's name.
       methods: The distinct methods.
       columns: For each column, the names of its rows by their methods.
-      values: For each column, its values of `fields` as text.
+      values: For each column, its values of `fields` as text. Beside set fields, unset ones are
+        left out.
     """
 
     def __init__(self, rows: Mapping[str, MethodResult], without: Collection[str] = ()):
@@ -40,7 +41,7 @@ class TableLayout:
         keys: list[dict[str, Any]] = []
         for own in sorted(placed.values(), key=len, reverse=True):
             keys += [own] * (not any(_fits(own, key) for key in keys))
-        self.values = [[format_value(key.get(x)) for x in self.fields] for key in keys]
+        self.values = [self._texts(key) for key in keys]
         self.columns: list[dict[str, list[str]]] = [{} for _ in keys]
         for name, own in placed.items():
             for key, column in zip(keys, self.columns, strict=True):
@@ -51,6 +52,10 @@ class TableLayout:
         """Returns a row's values of those `fields` that it has."""
         has = (x for x in self.fields if x in row.condition or row.settings.get(x) is not None)
         return {field: row.settings.get(field) for field in has}
+
+    def _texts(self, values: Mapping[str, Any]) -> dict[str, str]:
+        fields = [x for x in self.fields if values.get(x) is not None] or self.fields
+        return {field: format_value(values.get(field)) for field in fields}
 
     @property
     def title(self) -> str:

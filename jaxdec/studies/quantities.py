@@ -34,6 +34,7 @@ class Quantity(NamedTuple):
     texts: Mapping[Any, str]
     best: Sequence[Cell] = ()
     is_score: bool = False
+    is_cost: bool = False
 
     def text(self, name: str | None, column: int = 0) -> str:
         """Returns what it says about a row in one column of conditions."""
@@ -116,6 +117,19 @@ def goal(reach: float | str, y: str) -> tuple[float, int]:
 
 def costs(rows: Rows, y: str, reach: float | str, unit: str, axis: Axis) -> Quantity:
     """Returns the cost until `y` reaches a value, or how many runs did if some did not."""
+    found, misses = costs_of_runs(rows, y, reach, axis)
+    return Quantity(cost_title(unit, reach), tables.estimates(found) | misses, is_cost=True)
+
+
+def cost_title(unit: str, reach: float | str) -> str:
+    """Returns what a table or a figure calls the cost of reaching a value."""
+    return f"{unit} to {str(reach).lstrip('<>=')}"
+
+
+def costs_of_runs(
+    rows: Rows, y: str, reach: float | str, axis: Axis
+) -> tuple[dict[str, list[float]], dict[str, str]]:
+    """Returns each run's cost in the rows that reach a value, and why the other rows do not."""
     (target, sign), found, misses = goal(reach, y), {}, {}
     for name, row in rows.items():
         steps: list[Any] = [
@@ -128,7 +142,7 @@ def costs(rows: Rows, y: str, reach: float | str, unit: str, axis: Axis) -> Quan
         else:
             reached = zip(row.runs, steps, strict=True)
             found[name] = [float(axis(name, run, [step])[0]) for run, step in reached]
-    return Quantity(f"{unit} to {str(reach).lstrip('<>=')}", tables.estimates(found) | misses)
+    return found, misses
 
 
 def table(
@@ -160,9 +174,9 @@ def _by_condition(
     """Returns a table with a column per condition, and a block of rows per quantity."""
     lines: list[list[str]] = []
     bold, headings = [], []
-    for quantity in sorted(shown, key=lambda x: not x.is_score):
+    for quantity in sorted(shown, key=lambda x: (not x.is_cost, not x.is_score)):
         texts = set(quantity.texts.values())
-        if len(texts) == 1 and not quantity.is_score:
+        if len(texts) == 1 and not (quantity.is_score or quantity.is_cost):
             footer = [*footer, f"{quantity.title[0].upper()}{quantity.title[1:]}: {texts.pop()}."]
             continue
         headings.append(len(lines))
@@ -174,9 +188,8 @@ def _by_condition(
                     (len(lines), j + 1) for j, x in enumerate(names) if (x, j) in quantity.best
                 ]
                 lines.append([str(method), *cells])
-    return tables.Table(
-        [layout.title, *map(", ".join, layout.values)], lines, footer, bold, headings
-    )
+    header = [layout.title, *(", ".join(values.values()) for values in layout.values)]
+    return tables.Table(header, lines, footer, bold, headings)
 
 
 def _sent(runs: Sequence[Outcome]) -> str:

@@ -83,3 +83,25 @@ def test_a_printed_table_fits_a_terminal_and_loses_nothing(label, count):
     assert all(f" {cell}" in text for cell in cells)
     assert text.count("sentence.") == 20
     assert text.count("method") == 1 or count == 30 or len(label) > 100
+
+
+def test_the_cost_of_reaching_a_value_is_drawn_against_a_condition_and_leads_the_table():
+    study = jaxdec.Comparison(
+        {
+            "a": [run(1, 1, slow=1), run(3, 1, slow=1, seed=1), run(3, 1, slow=10)],
+            "b": [run(1, 1, slow=1), run(3, 3, slow=10)],
+        }
+    )
+    figure = study.plot("slow", reach=2)
+    np.testing.assert_equal(drawn(figure.axes[0]), [[[1, 15], [10, 20]], [[1, 10], [10, np.nan]]])
+    assert legend(figure) == ["a", "b (not always reached)"]
+    assert figure.axes[0].get_ylabel() == "steps to 2 test loss"
+    title, _, second, *_ = study.cells("slow", reach=2).rows
+    assert (title[0], second[2]) == ("steps to 2", "0 of 1 reached it")
+
+
+def test_columns_and_panels_leave_out_a_field_that_only_other_conditions_set():
+    conditions = {"split": "iid"}, {"split": "dirichlet", "alpha": 0.1}
+    study = jaxdec.Comparison({name: [run(2, 1, **x) for x in conditions] for name in "ab"})
+    assert study.cells().header == ["split, alpha", "iid", "dirichlet, 0.1"]
+    assert [x.get_title() for x in study.plot().axes] == ["split=iid", "split=dirichlet, alpha=0.1"]
