@@ -530,5 +530,7 @@ def _execution_mode(config: ConfigDict, mesh: MeshSettings) -> str:
         return "simulate"
     if config.lift != "auto":
         return config.lift
+    if config.clock.enabled:
+        return "simulate"
     has_devices = jax.process_count() > 1 or 1 < mesh.devices <= jax.device_count()
     return "mesh" if has_devices else "simulate"

@@ -67,7 +67,7 @@ def choose(
       may_loop: False if the caller can take only single steps.
     """
     settings, is_cpu = program.settings, program.placement.platform == "cpu"
-    is_in_memory = run_data.reads_table or not (is_cpu or run_data.resident is None)
+    is_in_memory = run_data.reads_table or run_data.resident is not None
     may_loop &= is_in_memory and "step_loop" not in settings.disable_passes
     if not isinstance(step, PhasedJit):
         fits = weight_bytes(program.model, settings.nodes) <= MAX_COPIED_BYTES
@@ -87,6 +87,7 @@ def choose(
         return Execution("node_by_node", "single", rounds)
     is_plain = not (program.shares or jax.process_count() > 1)
     has_small_batches = MIN_LOOP_STEPS * input_bytes(program) <= program.small_bytes
+    may_loop &= run_data.reads_table or not is_cpu
     loops = may_loop and is_plain and program.is_small and has_small_batches
     # On a CPU, the convolutions of vmapped nodes take twice as long inside a loop.
     if not loops or (is_cpu and has_convolution(step.trace(*arguments, phase=phase).jaxpr.eqns)):

@@ -55,7 +55,7 @@ def apply_preset(config: ConfigDict) -> ConfigDict:
     simulated = resolve_config(config)
     for field, needed in (
         ("engine", simulated.engine),
-        ("lift", "simulate"),
+        ("lift", "auto" if config.lift == "auto" else "simulate"),
         ("participation", 1.0),
         ("weight_nodes", "equal"),
         ("scored_nodes", None),
