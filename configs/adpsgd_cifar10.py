@@ -45,6 +45,6 @@ def get_config(variant: str = "") -> ConfigDict:
 def sweep(add, variant=""):
     """Compares AD-PSGD with D-PSGD and all-reduce, all with momentum and three seeds."""
     for seed in _tiny.seeds(variant):
-        add(engine="async", seed=seed)
-        add(engine="spmd", seed=seed)
-        add(engine="spmd", **{"algorithm.name": "allreduce"}, seed=seed)
+        add(label="AD-PSGD", engine="async", seed=seed)
+        add(label="D-PSGD", engine="spmd", seed=seed)
+        add(label="All-reduce SGD", engine="spmd", **{"algorithm.name": "allreduce"}, seed=seed)

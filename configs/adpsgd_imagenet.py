@@ -66,7 +66,8 @@ def get_config(variant: str = "") -> ConfigDict:
 def sweep(add, variant=""):
     """Compares AD-PSGD with synchronous gossip and all-reduce, with three seeds each."""
     halved = {"wire_dtype": "bfloat16"} if variant == "fast" else {}  # An all-reduce has no int8.
+    allreduce = {"engine": "spmd", "algorithm.name": "allreduce"} | halved
     for seed in _tiny.seeds(variant):
-        add(seed=seed)
-        add(engine="spmd", seed=seed)
-        add(engine="spmd", **{"algorithm.name": "allreduce"}, **halved, seed=seed)
+        add(label="AD-PSGD", seed=seed)
+        add(label="D-PSGD", engine="spmd", seed=seed)
+        add(label="All-reduce SGD", **allreduce, seed=seed)

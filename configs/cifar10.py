@@ -15,6 +15,7 @@ from ml_collections import ConfigDict
 
 import jaxdec
 from jaxdec.recipes import _derived
+from jaxdec.recipes.default import MOMENTUM_METHODS
 
 IMAGES, EPOCHS = 50_000, 160
 MODELS = {"resnet20": (0.1, 1e-4), "vgg16": (0.05, 5e-4)}  # learning rate at 128, weight decay
@@ -50,8 +51,14 @@ def sweep(add):
     for model in MODELS:
         for seed in range(3):
             for batch_size in (512, 2048):
-                for name in ("decentlam", "allreduce", "dmsgd", "qg_dmsgd"):
-                    add(model, **{"algorithm.name": name}, batch_size=batch_size, seed=seed)
-            for name in ("decentlam", "dmsgd", "qg_dmsgd"):
+                for name in ("DecentLaM", "PmSGD", "DmSGD", "QG-DmSGD"):
+                    add(
+                        model,
+                        label=name,
+                        **MOMENTUM_METHODS[name],
+                        batch_size=batch_size,
+                        seed=seed,
+                    )
+            for name in ("DecentLaM", "DmSGD", "QG-DmSGD"):
                 non_iid = {"data.partition": "dirichlet", "data.alpha": 0.1}
-                add(model, **{"algorithm.name": name}, **non_iid, seed=seed)
+                add(model, label=name, **MOMENTUM_METHODS[name], **non_iid, seed=seed)

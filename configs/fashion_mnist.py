@@ -12,7 +12,7 @@ from ml_collections import ConfigDict
 
 import jaxdec
 from jaxdec.recipes import _derived
-from jaxdec.recipes.default import ADAMS
+from jaxdec.recipes.default import ADAM_METHODS
 
 IMAGES, EPOCHS = 60_000, 6
 
@@ -39,7 +39,8 @@ def get_config() -> ConfigDict:
 def sweep(add):
     """Sweeps algorithms, batch sizes and non-IID data, with six seeds each."""
     for seed in range(6):
-        for adam in ADAMS:
+        for label, adam in ADAM_METHODS.items():
             for batch_size in (256, 1024):
-                add(**adam, batch_size=batch_size, seed=seed)
-            add(**adam, **{"data.partition": "dirichlet", "data.alpha": 0.3}, seed=seed)
+                add(label=label, **adam, batch_size=batch_size, seed=seed)
+            non_iid = {"data.partition": "dirichlet", "data.alpha": 0.3}
+            add(label=label, **adam, **non_iid, seed=seed)

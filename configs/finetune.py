@@ -67,4 +67,4 @@ def sweep(add):
     """Sweeps the learning rate, with three seeds each."""
     for seed in range(3):
         for rate in (3e-4, 1e-3, 3e-3):
-            add(**{"algorithm.learning_rate": rate}, seed=seed)
+            add(label="Local AdamW", **{"algorithm.learning_rate": rate}, seed=seed)

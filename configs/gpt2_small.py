@@ -108,8 +108,11 @@ def sweep(add, variant=""):
         "algorithm.window": None,
         "algorithm.b2": 0.95,
     }
+    plain = DECENTRALIZED_ADAM | {"algorithm.window": None}
     for seed in _tiny.seeds(variant):
-        add(seed=seed)
-        if variant not in VARIANTS:  # Those have no accumulation.
-            add(**DECENTRALIZED_ADAM, **{"algorithm.window": None}, seed=seed)
-        add(**allreduce, seed=seed)
+        if variant in VARIANTS:  # Those have no accumulation.
+            add(label="Decentralized Adam", seed=seed)
+        else:
+            add(label="Accumulated Adam", seed=seed)
+            add(label="Decentralized Adam", **plain, seed=seed)
+        add(label="All-reduce Adam", **allreduce, seed=seed)

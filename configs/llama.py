@@ -16,6 +16,7 @@ Gossip in float32 is predicted to lose to all-reduce in bfloat16 at 25 Gbit/s an
 from ml_collections import ConfigDict
 
 import jaxdec
+from jaxdec.recipes.default import ALLREDUCE_ADAM
 
 SIZES = {
     "1b": {"layers": 22, "width": 2048, "heads": 32, "kv_heads": 4, "mlp": 5632},
@@ -73,5 +74,5 @@ def sweep(add):
     """Compares gossip with all-reduce at both sizes, with three seeds each."""
     for size in SIZES:
         for seed in range(3):
-            add(size, seed=seed)
-            add(size, **{"algorithm.name": "allreduce", "algorithm.optimizer": "adamw"}, seed=seed)
+            add(size, label="Decentralized Adam", seed=seed)
+            add(size, label="All-reduce Adam", **ALLREDUCE_ADAM, seed=seed)

@@ -68,4 +68,4 @@ def sweep(add):
     """Compares 8, 4 and 1 nodes at their published settings, with three seeds each."""
     for nodes in TUNED:
         for seed in range(3):
-            add(nodes, seed=seed)
+            add(nodes, label="Decentralized Adam", seed=seed)

@@ -124,4 +124,4 @@ def sweep(add):
     """Sweeps the size of the group, with three seeds each."""
     for seed in range(3):
         for nodes in (4, 16):
-            add(nodes=nodes, seed=seed)
+            add(label="DiLoCo with Muon", nodes=nodes, seed=seed)

@@ -70,9 +70,10 @@ def get_config(variant: str = "short") -> ConfigDict:
 
 def sweep(add):
     """Runs each variant, and sweeps the short one's local steps and delay, with three seeds."""
+    gossip = "Local AdamW with gossip"
     for seed in range(3):
         for variant in VARIANTS[1:]:
-            add(variant, seed=seed)
+            add(variant, label="SparseLoCo" if variant == "sparse" else gossip, seed=seed)
         for steps in (10, 30, 60):
             for delay in (0, steps * 4 // 5):
-                add("short", local_steps=steps, **{"outer.delay": delay}, seed=seed)
+                add("short", label=gossip, local_steps=steps, **{"outer.delay": delay}, seed=seed)

@@ -17,7 +17,8 @@ import optax
 from ml_collections import ConfigDict
 
 import jaxdec
-from jaxdec.recipes.default import ADAMS
+from jaxdec.recipes import _tuning
+from jaxdec.recipes.default import ADAM_METHODS
 
 CONTEXT, WIDTH, HIDDEN = 4, 8, 32
 CHARACTERS = 128  # ASCII; larger byte values are clipped to 127
@@ -74,9 +75,9 @@ def loss(model: dict[str, jax.Array], batch: dict[str, jax.Array]) -> jax.Array:
 
 
 def sweep(add):
-    """Sweeps the Adam variants and β₂, with three seeds each."""
-    for seed in range(3):
-        for b2 in (0.98, 0.999):
-            for adam in ADAMS:
-                window = None if adam["algorithm.name"] != "accumulated_adamw" else 4
-                add(**adam, **{"algorithm.window": window, "algorithm.b2": b2}, seed=seed)
+    """Compares the Adam variants at two values of β₂."""
+    for b2 in (0.98, 0.999):
+        for name, method in ADAM_METHODS.items():
+            window = 4 if name == "Accumulated Adam" else None
+            run = method | {"algorithm.window": window, "algorithm.b2": b2}
+            _tuning.add_tuned(add, _tuning.doubling(2e-3, 5), label=f"{name}, β₂ = {b2}", **run)

@@ -13,7 +13,7 @@ from ml_collections import ConfigDict
 
 import jaxdec
 from jaxdec.recipes import _derived
-from jaxdec.recipes.default import ADAMS
+from jaxdec.recipes.default import ADAM_METHODS
 
 
 def get_config() -> ConfigDict:
@@ -45,5 +45,5 @@ def get_config() -> ConfigDict:
 def sweep(add):
     """Sweeps the Adam variants, with three seeds each."""
     for seed in range(3):
-        for adam in ADAMS:
-            add(**adam, seed=seed)
+        for label, adam in ADAM_METHODS.items():
+            add(label=label, **adam, seed=seed)

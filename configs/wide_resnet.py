@@ -54,8 +54,12 @@ def get_config() -> ConfigDict:
 
 def sweep(add):
     """Compares three graphs with all-reduce, with three seeds each."""
+    graphs = {
+        "ring": {"topology.name": "one_peer_ring"},
+        "exponential graph": {"topology.name": "one_peer_exponential", "topology.symmetric": True},
+        "complete graph": {"topology.name": "complete"},
+    }
     for seed in range(3):
-        add(**{"topology.name": "one_peer_ring"}, seed=seed)
-        add(**{"topology.name": "one_peer_exponential", "topology.symmetric": True}, seed=seed)
-        add(**{"topology.name": "complete"}, seed=seed)
-        add(**{"algorithm.name": "allreduce"}, seed=seed)
+        for name, graph in graphs.items():
+            add(label=f"D-PSGD, {name}", **graph, seed=seed)
+        add(label="All-reduce SGD", **{"algorithm.name": "allreduce"}, seed=seed)

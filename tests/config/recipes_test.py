@@ -33,11 +33,16 @@ ARGUMENTS = {
     "slow_links": ("short", "streaming", "sparse", "gossip"),
     "transformer_wmt14": ("base", "big"),
 }
+ONLY_SWEPT = {"adpsgd_fashion_mnist": ("clock",), "stdlib_gpt": ("small",)}
+RATE = {"algorithm.learning_rate": None}
 CASES = [
     (name, *arguments)
     for name in FILES
     for arguments in ([(a,) for a in ARGUMENTS[name]] if name in ARGUMENTS else [()])
 ] + [
+    ("adpsgd_fashion_mnist", "clock"),
+    ("stdlib_gpt", "small"),
+    ("stdlib_gpt", "large"),
     ("gpt2_small", "fast"),
     ("pretrain", "124m"),
     ("pretrain", "1b"),
@@ -101,10 +106,10 @@ def _types(tree):
 
 
 def _swept(name):
-    """Returns a sweep's runs as (arguments of get_config, fields)."""
+    """Returns a sweep's runs as (arguments of get_config, fields). Each must have a label."""
     added = []
     sweep = importlib.import_module(f"configs.{name}").sweep
-    sweep(lambda *arguments, **fields: added.append((arguments, fields)))
+    sweep(lambda *arguments, label, tune_on=None, **fields: added.append((arguments, fields)))
     return added
 
 
@@ -249,22 +254,25 @@ def test_each_shape_of_sentence_pairs_is_lowered_as_the_run_has_it(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("transformer_wmt14")
+@pytest.mark.weekly("transformer_wmt14", "decentlam_fashion_mnist")
 @pytest.mark.usefixtures("no_data")
 @pytest.mark.parametrize("name", SWEPT)
 def test_a_sweep_holds_distinct_runs_that_are_valid(name):
     added = _swept(name)
-    known = set(_fields(default.get_config()))
-    found = set()
+    known = {*_fields(default.get_config()), "batch_per_node"}
+    found, checked = set(), []
     for arguments, fields in added:
         assert fields.keys() <= known
         config = _config(name, *arguments, **fields)
         found.add(config.to_json())
-        if config.seed == 0:  # seeds change nothing that is checked
+        if (
+            config.seed == 0 and (arguments, fields | RATE) not in checked
+        ):  # Neither affects a check.
+            checked.append((arguments, fields | RATE))
             validate.validate(config, abstract=True)
     assert len(found) == len(added)
-    assert len({_config(name, *a, **fields).seed for a, fields in added}) >= 3
-    assert {a for a, _ in added if a} == {(a,) for a in ARGUMENTS.get(name, ())}
+    assert len({fields["seed"] for _, fields in added}) >= 3
+    assert {a for a, _ in added if a} == {(a,) for a in (ARGUMENTS | ONLY_SWEPT).get(name, ())}
 
 
 @pytest.mark.parametrize("name", sorted(set(FILES) - {"default"}))
