@@ -39,6 +39,11 @@ class Resident(NamedTuple):
         """The `arrays` if they are a user's, whose rows are the examples as they are."""
         return self.arrays if self.take is _take_rows else []
 
+    @property
+    def gains_on_cpu(self) -> bool:
+        """Whether XLA makes the batches faster than NumPy, which crops and copies as fast."""
+        return self.take is _take_images and self.draw is None
+
 
 def as_resident(examples: Any) -> Resident | None:
     """Returns the split of which `examples` may be a subset, or None if only a host can read it."""
@@ -49,7 +54,7 @@ def as_resident(examples: Any) -> Resident | None:
         return Resident(source.pieces, _take_tokens, join=lambda x, put: jnp.concatenate(put(x)))
     if not isinstance(source, images.ImageExamples):
         return None
-    arrays = source.images, source.groups, source.levels
+    arrays = source.images, source.groups, source.factor, source.offset
     if source.augment is None:
         return Resident(arrays, _take_images)
     is_known = source.augment is images.crop_and_flip
@@ -81,13 +86,13 @@ def _take_tokens(windows: jax.Array, draws: jax.Array) -> Batch:
 
 
 def _take_images(arrays: PyTree, draws: jax.Array) -> Batch:
-    *columns, levels = arrays
+    *columns, factor, offset = arrays
     pixels, labels = _take_rows(columns, draws)
     if draws.shape[-1] > 1:
         pixels = jnp.vectorize(_crop_and_flip, signature="(h,w,c),(d)->(h,w,c)")(pixels, draws)
-    channels = jax.lax.broadcasted_iota(jnp.int32, pixels.shape, pixels.ndim - 1)
-    # Arithmetic on a device may round differently than NumPy's.
-    inputs = levels.at[pixels.astype(jnp.int32), channels].get(mode="promise_in_bounds")
+    factor, offset = (jnp.broadcast_to(x, pixels.shape) for x in (factor, offset))
+    # NumPy rounds the product. `abs` changes no value, but prevents a fused multiply-add.
+    inputs = jnp.abs(pixels.astype(jnp.float32) * factor) - offset
     return {"inputs": inputs, "labels": labels}
 
 

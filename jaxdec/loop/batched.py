@@ -144,7 +144,8 @@ def can_share_step(program: Program) -> bool:
 def can_stack(runs: Sequence[Run], chosen: execution.Execution) -> bool:
     """Returns whether runs that share a step may take it under one `vmap`."""
     if runs[0].program.placement.platform == "cpu":
-        is_wanted = chosen.steps != "loop"  # Loops run side by side on the cores.
+        # Loops run side by side on the cores, and a stack would copy each run's batch.
+        is_wanted = chosen.steps != "loop" and execution.has_small_batches(runs[0].program)
     else:  # A stack rounds differently, and its size depends on the card and on the other runs.
         is_wanted = not runs[0].settings.deterministic
     return (

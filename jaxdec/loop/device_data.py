@@ -1,4 +1,4 @@
-"""Keeps data that fits on the accelerator, so that the host sends only indices.
+"""Keeps data that fits on the device, so that the host sends only indices.
 
 The user may change the host's arrays in place. They are therefore copied again after the user's
 callbacks and `scores`, and stay on the host if other code of the user's runs during training.
@@ -49,7 +49,7 @@ class DeviceData:
         `step_bytes` returns the memory that a step takes on each device.
         """
         program = run.program
-        if not _may_move(run) or program.shares or (split := run.data.resident) is None:
+        if program.shares or (split := run.data.resident) is None or not _may_move(run, split):
             return None
         if tree_bytes(split.arrays) > _steps_per_copy(run) * tree_bytes(program.abstract_batch()):
             return None  # Sending the batches takes less time.
@@ -63,19 +63,20 @@ class DeviceData:
 
     def move_tests(self, run: Run, evaluation: Evaluation, step_bytes: Callable[[], float]) -> None:
         """Moves each test set that fits too."""
-        if _may_move(run):
-            sets = evaluation.test_sets.items()
-            evaluation.test_sets = {name: self._moved(run, x, step_bytes) for name, x in sets}
+        sets = evaluation.test_sets.items()
+        evaluation.test_sets = {name: self._moved(run, x, step_bytes) for name, x in sets}
 
     def _moved(self, run: Run, batches: Any, step_bytes: Callable[[], float]) -> Any:
         if isinstance(batches, OwnTests):
-            if batches.is_in_memory and _fits(batches.bytes, step_bytes):
+            if batches.is_in_memory and _may_move(run) and _fits(batches.bytes, step_bytes):
                 batches.keep_on_devices()
             return batches
         if not (isinstance(batches, InOrder) and batches.is_whole):
             return batches
         split = resident.as_resident(batches.examples)
-        if split is None or split.draw or (arrays := self._copy(run, split, step_bytes)) is None:
+        if split is None or split.draw or not _may_move(run, split):
+            return batches
+        if (arrays := self._copy(run, split, step_bytes)) is None:
             return batches
         return _TestBatches(split, arrays, batches.indices(), run.program.placement)
 
@@ -113,9 +114,14 @@ class _TestBatches:
             yield take(self.arrays(), rows[:, np.newaxis].astype(np.int32))
 
 
-def _may_move(run: Run) -> bool:
+def _may_move(run: Run, split: resident.Resident | None = None) -> bool:
     is_allowed = PASS not in run.settings.disable_passes and jax.process_count() == 1
-    if not is_allowed or device_memory.limit() is None:
+    placement = run.program.placement
+    if placement.platform == "cpu":  # The devices of a mesh would each copy it in the same memory.
+        gains = placement.mesh is None and split is not None and split.gains_on_cpu
+    else:
+        gains = device_memory.limit() is not None
+    if not (is_allowed and gains):
         return False
     return not (_reads_with_users_code(run) or _loss_calls_python(run))
 
@@ -157,6 +163,8 @@ def _steps_per_copy(run: Run) -> int:
 
 
 def _fits(size: int, step_bytes: Callable[[], float]) -> bool:
+    if device_memory.limit() is None:  # `step_bytes` would wait for a compilation.
+        return True
     return size <= MAX_SHARE * (device_memory.free() - step_bytes())
 
 

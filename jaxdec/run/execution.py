@@ -42,6 +42,11 @@ def input_bytes(program: Program) -> int:
     return tree_bytes((program.abstract_batch(), program.round_arguments(0)))
 
 
+def has_small_batches(program: Program) -> bool:
+    """Returns whether it pays to merge the calls for several batches into one."""
+    return MIN_LOOP_STEPS * input_bytes(program) <= program.small_bytes
+
+
 def choose_for_workers(is_buffered: bool) -> Execution:
     """Returns the record for asynchronous workers on the virtual clock."""
     return Execution("node_by_node", "tape" if is_buffered else "single", "data")
@@ -86,9 +91,8 @@ def choose(
     if not step.is_one_program(*arguments, phase=phase):
         return Execution("node_by_node", "single", rounds)
     is_plain = not (program.shares or jax.process_count() > 1)
-    has_small_batches = MIN_LOOP_STEPS * input_bytes(program) <= program.small_bytes
     may_loop &= run_data.reads_table or not is_cpu
-    loops = may_loop and is_plain and program.is_small and has_small_batches
+    loops = may_loop and is_plain and program.is_small and has_small_batches(program)
     # On a CPU, the convolutions of vmapped nodes take twice as long inside a loop.
     if not loops or (is_cpu and has_convolution(step.trace(*arguments, phase=phase).jaxpr.eqns)):
         return Execution("vmap", "single", rounds)

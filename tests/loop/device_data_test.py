@@ -1,5 +1,8 @@
 """Where the training data lives changes no bit of a run."""
 
+import pathlib
+import tempfile
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -16,8 +19,10 @@ from jaxdec.data.vision import images
 from jaxdec.distributed.placement import Placement
 from jaxdec.errors import ConfigError
 from jaxdec.loop import device_data
+from jaxdec.run import execution
 from jaxdec.run.evaluation.own_tests import OwnTests
 from tests import ON_GPUS
+from tests.support import runs
 from tests.support.card import Card
 
 RNG = np.random.default_rng(0)
@@ -258,6 +263,69 @@ def test_the_runs_of_a_study_share_one_copy(copies):
     found = compare(SINGLE)
     assert copies() == 1
     np.testing.assert_array_equal(found, compare(ON_HOST))
+
+
+SWEEP = """
+import jaxdec
+
+def get_config():
+    config = jaxdec.default_config()
+    config.update(nodes=2, batch_size=8, steps=9, log_every=1, eval_every=4, lift="simulate")
+    config.data.update(name="fashion_mnist", partition="dirichlet", alpha=1.0)
+    config.model.hidden, config.topology.name = (4,), "ring"
+    return config
+
+def sweep(add):
+    for seed in range(2):
+        add(seed=seed)
+"""
+
+
+@pytest.fixture
+def on_images(monkeypatch, tmp_path):
+    """Returns a function that runs a command on a CPU, with one of `SPLITS` as a built-in dataset.
+
+    That function returns how often the images were copied to a device, and the runs' records.
+    """
+    (config := tmp_path / "images.py").write_text(SWEEP)
+    replicate = Placement.replicate
+
+    def run(command, name, *fields):
+        dataset, made = data.Dataset(SPLITS[name], SPLITS[name], PIXELS.shape[1:], 9), []
+
+        def counted(placement, tree, *specs):
+            made.extend(x for x in jax.tree.leaves(tree) if x is PIXELS)
+            return replicate(placement, tree, *specs)
+
+        monkeypatch.setitem(data.NAMES, "fashion_mnist", lambda data_dir: dataset)
+        monkeypatch.setattr(Placement, "replicate", counted)
+        folder = pathlib.Path(tempfile.mkdtemp(dir=tmp_path))
+        flags = (f"--config.{field}" for field in fields)
+        with jax.default_device(jax.devices()[0]):
+            done = runs.call(command, f"--config={config}", f"--workdir={folder}", *flags)
+        workdirs = sorted(x.parent for x in folder.rglob("summary.json"))
+        assert done.returncode == 0, done.stderr
+        assert workdirs
+        return len(made), list(map(runs.records, workdirs))
+
+    return run
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_small_batches", [True, False], ids=["stacked", "in turns"])
+def test_a_sweep_on_a_cpu_keeps_its_examples(has_small_batches, on_images, monkeypatch):
+    monkeypatch.setattr(execution, "has_small_batches", lambda _: has_small_batches)
+    arguments = "sweep", "images", "data.validation_split=0.25"
+    count, expected = on_images(*arguments, f"disable_passes={device_data.PASS}")
+    assert count == 0
+    assert on_images(*arguments) == (1, expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "lift"), [("augmented", "simulate"), ("images", "mesh")])
+def test_a_cpu_leaves_images_to_the_host_if_that_is_as_fast(name, lift, on_images):
+    count, _ = on_images("train", name, f"lift={lift}")
+    assert count == 0
 
 
 @pytest.mark.slow

@@ -34,10 +34,17 @@ def standardize(
     >>> standardize(np.array([[0], [255]], np.uint8), mean=[0.5], deviation=[0.25]).tolist()
     [[-2.0], [2.0]]
     """
-    scale = 1 / np.asarray(deviation, np.float32)
-    standardized = images * (scale / 255)
-    standardized -= np.asarray(mean, np.float32) * scale  # in place, to avoid a copy
+    factor, offset = _factor_and_offset(mean, deviation)
+    standardized = images * factor
+    standardized -= offset  # in place, to avoid a copy
     return standardized
+
+
+def _factor_and_offset(
+    mean: Sequence[float], deviation: Sequence[float]
+) -> tuple[np.ndarray, np.ndarray]:
+    scale = 1 / np.asarray(deviation, np.float32)
+    return scale / 255, np.asarray(mean, np.float32) * scale
 
 
 def preprocessing(
@@ -98,8 +105,8 @@ class ImageExamples(IndexableSplit):
         self.images, self.augment = images, augment
         self._mean, self._deviation = mean, deviation
         self.groups = labels.astype(np.int32)
-        values = np.arange(256, dtype=np.uint8).repeat(images.shape[-1]).reshape(256, -1)
-        self.levels = standardize(values, mean, deviation)  # Of each value, in each channel.
+        # `standardize` turns a pixel x into x · factor − offset.
+        self.factor, self.offset = _factor_and_offset(mean, deviation)
 
     def __len__(self) -> int:
         return len(self.groups)
