@@ -62,7 +62,7 @@ def decentlam(
     See Yuan et al., arXiv 2104.11981. The paper has only "atc", and stores m = v/γ. The steps
     are the paper's while γ is positive and at most doubles per step. On one node, they are then
     those of momentum SGD. The bound on r keeps a warm restart from blowing up the momentum. Where γ
-    is 0, the nodes only gossip.
+    is 0, the nodes only gossip, and the next r is 1.
 
     Args:
       gossip: The gossip operator. Its matrix W should be symmetric, and ideally positive definite.

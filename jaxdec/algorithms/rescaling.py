@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import optax
 
 LARGEST_FACTOR = 2.0
+LAST_RATE = "last_rate"  # The field of an optimizer's state.
 
 
 def initial_rate(params: optax.Params) -> jax.Array:
@@ -25,7 +26,7 @@ def initial_rate(params: optax.Params) -> jax.Array:
 def factor(rate: float | jax.Array, last_rate: jax.Array) -> tuple[jax.Array, jax.Array]:
     """Returns min(rate / last_rate, 2), and `rate` as the next `last_rate`.
 
-    A rate that stays at 0 has not changed, so its factor is 1.
+    After a rate of 0, which also stands for an unknown one, the factor is 1.
 
     Examples:
       >>> import jax.numpy as jnp
@@ -34,6 +35,6 @@ def factor(rate: float | jax.Array, last_rate: jax.Array) -> tuple[jax.Array, ja
       [0.0, 0.5, 1.5, 2.0]
     """
     rate = jnp.asarray(rate, last_rate.dtype)
-    divides = (last_rate > 0) & (rate <= LARGEST_FACTOR * last_rate)
-    ratio = rate / jnp.where(divides, last_rate, 1)
-    return jnp.where(divides, ratio, jnp.where(rate > last_rate, LARGEST_FACTOR, 1.0)), rate
+    divides = last_rate > 0
+    bounded = jnp.where(rate > LARGEST_FACTOR * last_rate, LARGEST_FACTOR * last_rate, rate)
+    return jnp.where(divides, bounded / jnp.where(divides, last_rate, 1), 1), rate

@@ -233,6 +233,13 @@ def make_schedule(config: ConfigDict, peak: float | None = None) -> optax.Schedu
     return optax.join_schedules([optax.linear_schedule(0.0, peak, warmup), after], [warmup])
 
 
+def named_rate(config: ConfigDict, step: int) -> float | None:
+    """Returns the learning rate of a step, or None if the user's code may choose another."""
+    if config.algorithm.name not in algorithms.table.BUILTIN:
+        return None
+    return float(make_schedule(config)(step))
+
+
 def _inverse_sqrt(peak: float, warmup: int, count: Any) -> Any:
     return peak * jnp.sqrt(warmup / jnp.maximum(count + warmup, warmup))
 

@@ -4,11 +4,13 @@ That run stays where it is. Paths are relative to the folder of the study.
 """
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+
+from ml_collections import ConfigDict
 
 from jaxdec import storage
 from jaxdec.errors import ConfigError, print_warning
-from jaxdec.migration import corrections
+from jaxdec.migration import corrections, momentum
 from jaxdec.run.run import Run
 from jaxdec.workdir.workdir import has_begun
 
@@ -29,6 +31,15 @@ def for_runs_like(run: Run, study: storage.Path, paths: Sequence[str]) -> dict[s
     return run.processes.on_first(
         lambda: {path: current(study, path, corrected) for path in paths}, ConfigError
     )
+
+
+def as_begun(study: storage.Path | None, *, warns: bool) -> Callable[[ConfigDict], ConfigDict]:
+    """Returns a function that gives a config the defaults with which a study has begun."""
+    if study is None or not momentum.study_has_former_default(study):
+        return lambda config: config
+    if warns:
+        print_warning(f"{study} {momentum.KEPT}")
+    return momentum.with_former_default
 
 
 def _next(path: str) -> str:

@@ -56,7 +56,8 @@ class SweepRecord:
         self._folder, self._notes = folder, edits.Notes(code, file)
         listed = [run.config for run in runs]
         self._keys = keys = [key(config, code) for config in listed]
-        configs = dict(zip(keys, listed, strict=True))
+        as_begun = repeats.as_begun(folder, warns=True)
+        configs = dict(zip(keys, map(as_begun, listed), strict=True))
         paths, edited = sweep_workdirs.existing_workdirs(configs, folder, code)
         self._fields = {own: sweep_workdirs.expected_fields(x, code) for own, x in configs.items()}
         self._done = _saved_rows(folder, paths)
@@ -67,7 +68,8 @@ class SweepRecord:
             path = paths.get(own) or repeats.current(folder, _path(overrides, own))
             row = {"key": own, "overrides": overrides, "workdir": path}
             row |= {"label": options["label"]} if options.get("label") else {}
-            self._requests.setdefault(own, SweepRun(config, row, code, edited=edited.get(own, ())))
+            request = SweepRun(as_begun(config), row, code, edited=edited.get(own, ()))
+            self._requests.setdefault(own, request)
         self._rows = {own: request.row for own, request in self._requests.items()}
         # Why a row does not count, and the modules that have changed since a workdir's run began.
         self._outdated = self._unconfirmed(configs, paths)

@@ -115,6 +115,7 @@ def compare(
     shared |= dict(optimizer=optimizer, learning_rates=learning_rates, **options)
     root = None if workdir is None else storage.path(workdir, "workdir")
     counts_held_out = root is not None and epochs.of_study(read_or_empty(root / workdirs.INDEX))
+    as_begun = repeats.as_begun(root, warns=script.is_first_process())
 
     # Check every variant first, so that a mistake in the last one does not appear hours later.
     families: dict[str, trials.TrialFamily] = {}
@@ -129,7 +130,7 @@ def compare(
             name = label if condition is None else f"{label}, {condition}"
             path = functools.partial(workdirs.run_path, str(label), condition=condition)
             with _naming(name), silenced(not verbose or bool(families)):
-                variant = Variant(base, own, counts_held_out=counts_held_out)
+                variant = Variant(base, own, counts_held_out=counts_held_out, as_begun=as_begun)
                 grid = list(itertools.product(variant.rates, seeds))
                 paths = {(rate, seed): path(seed, rate) for rate, seed in grid}
                 restores = dict.fromkeys(paths.values(), variant.restore)

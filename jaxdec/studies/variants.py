@@ -6,8 +6,10 @@ import functools
 import inspect
 import itertools
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
+
+from ml_collections import ConfigDict
 
 from jaxdec.config.task import VALIDATION
 from jaxdec.data.sources import EachNode
@@ -26,7 +28,7 @@ _Tee = type(itertools.tee([0])[0])
 class Variant:
     """One configuration in a comparison: the arguments of `fit`, except seed and learning rate.
 
-    For `counts_held_out`, see `Experiment`.
+    For `counts_held_out`, see `Experiment`. `as_begun` is the result of `repeats.as_begun`.
 
     Attributes:
       rates: The learning rates to try, sorted from smallest to largest, or [None] if the learning
@@ -42,6 +44,7 @@ class Variant:
         overrides: Mapping[str, Any],
         *,
         counts_held_out: bool = False,
+        as_begun: Callable[[ConfigDict], ConfigDict] = lambda config: config,
     ):
         given = merge_arguments(shared, overrides)
         for name, instead in {"seed": "seeds", "workdir": "workdir", "verbose": "verbose"}.items():
@@ -63,6 +66,7 @@ class Variant:
         self.builds_model = builders.is_builder(given["model"])
         self.restore = given.get("restore")
         self._arguments, self._counts_held_out = given, counts_held_out
+        self._as_begun = as_begun
 
     def experiment(self, seed: int, rate: Any, **others: Any) -> Experiment:
         """Returns the parsed `fit` arguments of a run. `others` replace some of the variant's."""
@@ -75,7 +79,8 @@ class Variant:
         elif rate is not None:
             given["optimizer"] = _with_rate(optimizer, rate)
         parsed = arguments.parse(**given, seed=seed)
-        return dataclasses.replace(parsed, counts_held_out=self._counts_held_out)
+        config = self._as_begun(parsed.config)
+        return dataclasses.replace(parsed, config=config, counts_held_out=self._counts_held_out)
 
     def with_rate(self, program: Program, rate: Any) -> Algorithm:
         """Returns the algorithm of a run with another learning rate, which may be a JAX tracer."""

@@ -21,6 +21,7 @@ from jaxdec._lazy import lazy_imports
 from jaxdec._typing import PyTree
 from jaxdec.errors import CheckpointError, ConfigError, DamagedCheckpointError
 from jaxdec.migration import arrays as migration
+from jaxdec.migration import momentum
 from jaxdec.storage import as_checkpoint_error, is_corruption, retried
 from jaxdec.workdir import (
     across_nodes,
@@ -267,6 +268,7 @@ class StoredState:
             saved = {part: (self.tree | self.model).get(part) for part in like}
         named = array_names.named_leaves(saved)
         arrays = migration.upgraded(named, wanted, self._workdir, self.nodes)
+        arrays = momentum.upgraded(arrays, wanted, self._workdir, self.step, self.nodes)
         # A checkpoint of a run with another dtype may lack the loss scale, or have an unused one.
         first = array_names.named_leaves({"statistics": scale_state.initial({}, (self.nodes,))})
         arrays = {k: x for k, x in (first | arrays).items() if k in wanted or k not in first}

@@ -120,3 +120,57 @@ def test_a_warm_restart_does_not_blow_up_the_rounding_of_messages():
 
     losses = jaxdec.nodes.simulate(train)(jnp.zeros_like(targets), targets)[1].mean(axis=0)
     assert losses[400:].max() < 1.1 * losses[399]
+
+
+def _fit_fields(**options):
+    return (
+        dict(
+            model=np.zeros(2, "f"),
+            loss=lambda w, x: ((w[None] - x) ** 2).mean(0).sum() / 2,
+            train=jaxdec.each_node(lambda node: np.full((4, 2), node, "f")),
+            test=np.ones((4, 2), "f"),
+            optimizer="decentlam",
+            schedule="cosine",
+            nodes=4,
+            topology="ring",
+            batch_size=4,
+            steps=8,
+            lift="simulate",
+            verbose=False,
+        )
+        | options
+    )
+
+
+COSINE = (1 + np.cos(np.pi * np.arange(8) / 8)) / 2
+TARGETS = np.arange(4.0)[:, None] * np.ones(2)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:the best learning rate")
+def test_runs_in_a_batch_follow_their_own_rates():
+    variants = {"ours": {"algorithm": {"momentum": 0.5}}}
+    fields = _fit_fields(validation=np.ones((4, 2), "f"), learning_rates=[0.0, 0.05, 0.2], seeds=1)
+    found = jaxdec.compare(**fields, variants=variants).tuning["ours"]
+    (ring,) = reference.mixing_matrices("ring", 4)
+    for rate, loss in found.items():
+        problem = lambda _: ring, 0 * TARGETS, lambda x, _: x - TARGETS, (rate * COSINE).item, 8
+        x = (
+            reference.trajectory("papers_decentlam", *problem, momentum=0.5)[-1]
+            if rate
+            else 0 * TARGETS
+        )
+        assert loss == pytest.approx(np.square(x.mean(axis=0) - 1).sum() / 2, rel=1e-4)
+    assert len(found) == 3
+
+
+@pytest.mark.slow
+def test_an_absent_node_catches_up_with_the_rate():
+    """Without links, a node takes the steps of momentum SGD whenever it is present."""
+    algorithm = {"learning_rate": 0.1, "momentum": 0.5}
+    fields = _fit_fields(algorithm=algorithm, participation=0.5, topology="isolated")
+    fields["allow_unstable"] = True
+    found, expected = (jaxdec.fit(**fields | {"optimizer": x}) for x in ("decentlam", "dmsgd"))
+    for node in range(1, 4):
+        assert expected.node(node).all()
+        np.testing.assert_allclose(found.node(node), expected.node(node), rtol=1e-5)

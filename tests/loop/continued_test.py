@@ -290,3 +290,20 @@ def test_a_workdir_from_before_assignments_took_effect_resumes(tmp_path, capsys)
     model = fit(assigns=True).model
     assert "cannot compare the code" in capsys.readouterr().err
     np.testing.assert_allclose([model.student[...], model.teacher[...]], [0.19, 0.1], 1e-6)
+
+
+@pytest.mark.slow
+def test_the_momentum_survives_switches_between_decentlam_and_an_all_reduce(tmp_path):
+    """All nodes have the same data, so each run is momentum SGD. The rate at most doubles."""
+    x, momentum, restore = 0.0, 0.0, None
+    for i, (name, rate) in enumerate(
+        [("decentlam", 0.1), ("allreduce", 0.02), ("decentlam", 0.03)]
+    ):
+        algorithm = {"name": name, "learning_rate": rate, "momentum": 0.5, "weight_decay": 0.0}
+        algorithm |= {"optimizer": "momentum"} if name == "allreduce" else {}
+        fields = dict(optimizer=None, algorithm=algorithm, schedule="constant", steps=2 * i + 2)
+        result = _fit(**fields, restore=restore, workdir=(restore := tmp_path / str(i)))
+        for _ in range(2):
+            momentum = 0.5 * momentum + x - 1
+            x -= rate * momentum
+        assert result.model["w"] == pytest.approx(x, rel=1e-5)

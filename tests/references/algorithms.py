@@ -222,7 +222,7 @@ def _gradient_tracking(s, t, X, G, W, lr):
 def _growth(s, lr):
     """Returns the factor by which the rate has changed, but at most 2, and notes the rate."""
     last, s["last_rate"] = s["last_rate"], lr
-    return 1.0 if lr == last else 2.0 if lr > 2 * last else lr / last
+    return min(lr / last, 2) if last else 1
 
 
 def _decentlam(

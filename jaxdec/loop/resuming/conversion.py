@@ -12,9 +12,10 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.algorithms import outer as outers
 from jaxdec.algorithms import table
+from jaxdec.algorithms.rescaling import LAST_RATE
 from jaxdec.config import factories, serialization
 from jaxdec.gossip import feedback
-from jaxdec.loop.resuming import moments
+from jaxdec.loop.resuming import moments, velocities
 from jaxdec.run.optimizer import infinite_entries
 from jaxdec.run.program import Program
 from jaxdec.workdir import array_names, workdir
@@ -34,19 +35,21 @@ _DELAY = re.compile(rf"\.({feedback.UNSENT}|{feedback.LOOK_AHEAD})(\.|$)")
 _WRAPPER = re.compile(r"\.wrapped_state(?=\.|$)")
 _SAME_STATE = {"diloco": "nesterov"}
 _SAME_FIELD = {"momentum": "trace", "steps": "count"}  # What optax calls them.
+_MOMENTA = ("velocity", "trace")  # With the learning rate, and without it.
 
 
 @dataclasses.dataclass
 class Conversion:
     """Says where each array of a run's starting state comes from.
 
-    An array that is in neither `saved_names` nor `counters` is initialized by the optimizer.
+    The optimizer initializes the arrays that are not in `saved_names`, `counters` or `constants`.
 
     Attributes:
       program: The program of the run that continues.
       saved_names: The name in the checkpoint of each array that is read from it.
       averaged: The arrays that are read as the mean over the saved nodes.
       counters: The step counters that the checkpoint lacks. They start at its step.
+      constants: The values of other arrays that it lacks.
       notes: Messages that tell the user what was not kept.
       mismatch: Describes an array that cannot be converted, if there is one.
       needs_mean: Whether the saved nodes differ, but those of the run must be equal.
@@ -58,6 +61,7 @@ class Conversion:
     saved_names: dict[str, str] = dataclasses.field(default_factory=dict)
     averaged: set[str] = dataclasses.field(default_factory=set)
     counters: set[str] = dataclasses.field(default_factory=set)
+    constants: dict[str, float] = dataclasses.field(default_factory=dict)
     notes: list[str] = dataclasses.field(default_factory=list)
     mismatch: str | None = None
     needs_mean: bool = False
@@ -76,6 +80,7 @@ class Conversion:
         wanted = array_names.named_leaves(like)
         arrays: dict[str, Any]
         arrays = {name: _filled(step, wanted[name]) for name in ("step", *self.counters)}
+        arrays |= {name: _filled(x, wanted[name]) for name, x in self.constants.items()}
         for is_mean in (False, True):
             names = [name for name in self.saved_names if (name in self.averaged) == is_mean]
             names = [name for name in names if name in wanted]
@@ -120,15 +125,17 @@ def for_resume(program: Program, nodes: int, like: TrainState | None = None) -> 
     before = serialization.fields_of(program.settings.config) | {"nodes": nodes}
     saved = array_names.named_leaves(like or program.abstract_state())
     planner = _Planner(program, before, saved, is_same_optimizer=program.settings.check_workdir)
-    return planner.plan({})
+    return planner.plan({}, 0.0)
 
 
 def for_restore(
     program: Program, before: dict[str, Any], saved: Named, step: int = 0
 ) -> Conversion:
     """Returns the conversion of the arrays `saved` of another run, whose config was `before`."""
-    factors = moments.factors(before, serialization.fields_of(program.settings.config), step)
-    return _Planner(program, before, saved, is_same_optimizer=False).plan(factors)
+    now = serialization.fields_of(program.settings.config)
+    factors = moments.factors(before, now, step) | velocities.factors(before, now, step)
+    planner = _Planner(program, before, saved, is_same_optimizer=False)
+    return planner.plan(factors, velocities.last_rate(before, step))
 
 
 class _Planner:
@@ -142,8 +149,11 @@ class _Planner:
         self._saved, self._wanted = saved, array_names.named_leaves(program.abstract_state())
         self._suffixes = {name.removeprefix("params") for name in _under("params", self._wanted)}
 
-    def plan(self, factors: dict[str, float]) -> Conversion:
-        """Returns the conversion, which multiplies fields of the optimizer by their `factors`."""
+    def plan(self, factors: dict[str, float], last_rate: float) -> Conversion:
+        """Returns the conversion, which multiplies fields of the optimizer by their `factors`.
+
+        `last_rate` is the learning rate of the saved run's last step, or 0 if it is unknown.
+        """
         result, wanted = self._result, self._wanted
         for name in (*_under("params", wanted), *_under("statistics", wanted)):
             result.saved_names[name] = name
@@ -154,14 +164,15 @@ class _Planner:
         ours, theirs = _usual(_under(new, wanted)), _usual(_under(old, self._saved))
         saved = {new + key.removeprefix(old): name for name, key in theirs.items()}
         if workdir.is_switch(self._before, self._now):
-            self._match_moments(ours, saved)
+            self._match_moments(ours, saved, not factors.keys().isdisjoint(_MOMENTA))
             result.needs_mean = not result.program.settings.algorithm.gossips
         else:
             result.mismatch = self._match(ours, saved, self._now["algorithm"]["name"])
+            self._match_form(ours, last_rate)
         for name in ours.keys() & result.saved_names.keys():
             if (field := self._fields(name)[-1]) in factors:
                 result.factors[name] = factors[field]
-        if result.factors:
+        if result.factors and factors.keys().isdisjoint(_MOMENTA):
             result.notes.append("Adam's moments are rescaled for the new settings")
         self._match_buffers()
         self._match_delay(ours)
@@ -169,11 +180,24 @@ class _Planner:
             self._match_outer()
         return result
 
-    def _match_moments(self, keys: dict[str, str], saved: dict[str, str]) -> None:
+    def _match_form(self, keys: dict[str, str], last_rate: float) -> None:
+        """Converts DecentLaM's momentum to its other form. They differ only in the last rate."""
+        old, new = (x["algorithm"]["rescale_momentum"] for x in (self._before, self._now))
+        if old != new:
+            rates = (name for name, key in keys.items() if self._fields(key)[-1] == LAST_RATE)
+            for name in rates:
+                self._result.saved_names.pop(name, None)
+                self._result.constants[name] = last_rate
+            self._result.notes.append(f"the momentum is converted to rescale_momentum={new}")
+
+    def _match_moments(
+        self, keys: dict[str, str], saved: dict[str, str], converts_velocity: bool
+    ) -> None:
         """Like `_match`, but keeps only what the states of two algorithms have in common."""
         result = self._result
-        ours = self._by_role({key: name for name, key in keys.items()}, self._wanted)
-        theirs = self._by_role(saved, self._saved)
+        same = _SAME_FIELD | ({"velocity": "trace"} if converts_velocity else {})
+        ours = self._by_role({key: name for name, key in keys.items()}, self._wanted, same)
+        theirs = self._by_role(saved, self._saved, same)
         if not (_sums_gradients(self._before) and _sums_gradients(self._now)):
             theirs = {}
         for role, names in ours.items():
@@ -193,13 +217,18 @@ class _Planner:
         if anew:
             result.notes.append(f"it resets the optimizer's {', '.join(anew)}")
 
-    def _by_role(self, names: dict[str, str], arrays: Named) -> dict[Any, list[str]]:
-        """Groups the names of arrays, given by key, that differ only in their place in a chain."""
+    def _by_role(
+        self, names: dict[str, str], arrays: Named, same: dict[str, str]
+    ) -> dict[Any, list[str]]:
+        """Groups the names of arrays, given by key, that differ only in their place in a chain.
+
+        `same` has the role of each field that is named otherwise.
+        """
         groups = collections.defaultdict(list)
         for key, name in sorted(names.items()):
             fields = self._fields(key)
-            if "hyperparams" not in fields:
-                role = (_SAME_FIELD.get(x, x) for x in fields if not x.isdigit() and x != "inner")
+            if "hyperparams" not in fields and fields[-1] != LAST_RATE:
+                role = (same.get(x, x) for x in fields if not x.isdigit() and x != "inner")
                 parameter = key.removeprefix(".".join(fields))
                 groups[*role, parameter, array_names.stored_shape(arrays[name])[1:]].append(name)
         return groups
@@ -306,6 +335,8 @@ class _Planner:
         reset, averaged = self._outdated_fields(algorithm, every)
         ignored = reset | (set() if self._is_same_optimizer else {"hyperparams"})
         adds_counters &= "gradient_step" not in every  # `optax.MultiSteps` skips steps.
+        if not all(any(fields[key][-1] == LAST_RATE for key in x) for x in (keys.values(), saved)):
+            ignored.add(LAST_RATE)  # A momentum may start or stop following the rate.
         names = {name: key for name, key in keys.items() if ignored.isdisjoint(fields[key])}
         counters = {
             name
@@ -393,5 +424,5 @@ def _under(parent: str, names: Iterable[str]) -> list[str]:
     return [name for name in names if _is_under(parent, name)]
 
 
-def _filled(value: int, like: Any) -> jax.Array:
+def _filled(value: float, like: Any) -> jax.Array:
     return place(np.full(like.shape, value).__getitem__, like)
