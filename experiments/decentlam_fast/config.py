@@ -9,12 +9,13 @@ import itertools
 import jaxdec
 
 PAIRS = {"topology.name": "one_peer_exponential", "topology.symmetric": True, "topology.lazy": True}
+FORM = {"algorithm.rescale_momentum": False}
 METHODS = {
     "All-reduce": {"algorithm.name": "allreduce"},
-    "The paper's graph": {},
-    "Lazy pairs": PAIRS,
-    "Lazy pairs, int4": PAIRS | {"wire_dtype": "int4"},
-    "Lazy pairs, int4, awc": PAIRS | {"wire_dtype": "int4", "algorithm.order": "awc"},
+    "The paper's graph": FORM,
+    "Lazy pairs": FORM | PAIRS,
+    "Lazy pairs, int4": FORM | PAIRS | {"wire_dtype": "int4"},
+    "Lazy pairs, int4, awc": FORM | PAIRS | {"wire_dtype": "int4", "algorithm.order": "awc"},
 }
 PARTITIONS = ({"data.partition": "iid"}, {"data.partition": "dirichlet", "data.alpha": 0.1})
 

@@ -52,7 +52,7 @@ ADAM = (1e-3, 3e-3, 1e-2, 3e-2)
 METHODS = {
     "dsgd": ({}, SGD),
     "dmsgd": ({"algorithm.momentum": 0.9}, MOMENTUM),
-    "decentlam": ({"algorithm.momentum": 0.9}, MOMENTUM),
+    "decentlam": ({"algorithm.momentum": 0.9, "algorithm.rescale_momentum": False}, MOMENTUM),
     "qg_dmsgd": ({"algorithm.momentum": 0.9}, MOMENTUM),
     "accumulated_adamw": ({"algorithm.weight_decay": 0.01}, ADAM),
 }
@@ -63,7 +63,7 @@ TOPOLOGIES = ("ring", "one_peer_exponential")
 def _cell(method: str, topology: str, alpha: float | None) -> Cell:
     fields, rates = METHODS[method]
     if (method, topology) == ("decentlam", "one_peer_exponential"):
-        fields = {"algorithm.momentum": 0.7}  # 0.9 is unstable on this graph.
+        fields = fields | {"algorithm.momentum": 0.7}  # 0.9 is unstable on this graph.
     split = {} if alpha is None else {"data.partition": "dirichlet", "data.alpha": alpha}
     names = {"algorithm.name": method, "topology.name": topology}
     return Cell(MLP | names | fields | split, rates)

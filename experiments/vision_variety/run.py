@@ -20,7 +20,7 @@ RATES = (0.03, 0.1, 0.3, 1.0)
 METHODS = {
     "PmSGD": {"algorithm.name": "allreduce", "algorithm.optimizer": "momentum"},
     "DmSGD": {"algorithm.name": "dmsgd"},
-    "DecentLaM": {"algorithm.name": "decentlam"},
+    "DecentLaM": {"algorithm.name": "decentlam", "algorithm.rescale_momentum": False},
 }
 MODELS: dict[str, dict[str, Any]] = {
     "MLP": {"model.name": "mlp", "model.hidden": (64,)},
