@@ -556,6 +556,11 @@ FIELDS: dict[str, tuple[object, str]] = {
         "couple examples, it depends only on the model.",
     ),
     "eval_examples": (int, "Evaluate a fixed random subset of this size. None uses all examples."),
+    "eval_pooled": (
+        True,
+        "Whether a function of sums in your loss, such as F1, is computed from the total sums of "
+        "an iterator's test batches or the nodes' own test sets. False averages their values.",
+    ),
     "eval_nodes": (
         bool,
         "Whether each node's model is evaluated on the shared test sets, besides the mean model. "

@@ -221,6 +221,7 @@ class Settings:
     disable_passes: frozenset[str] = frozenset()
     deterministic: bool = False
     eval_nodes: bool | None = None
+    eval_pooled: bool = True
     keep_every: int | None = None
     skip_batches: ranges.Ranges = ()
     # Whether the loss assigns to trained parameters, or the nodes exchange some of the state.

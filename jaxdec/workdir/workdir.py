@@ -36,11 +36,13 @@ _RECORDED = (
 )
 _MAY_CHANGE = frozenset(_RECORDED) | {
     *("elastic", "check_workdir", "eval_batch", "eval_nodes", "disable_passes", "deterministic"),
+    "eval_pooled",
 }
 # Those that change a run's final scores only by rounding.
 HARMLESS = _MAY_CHANGE - {
     *_FIXED_WHEN_FINISHED,
     *("node_microbatches", "restore_rule", "elastic", "eval_nodes", "data.data_dir"),
+    "eval_pooled",
 }
 _SIZES = ("nodes", "batch_size", "accumulate")  # An elastic run fits these to its job.
 
