@@ -247,6 +247,7 @@ class UserData:
         self._stream: Stream | None = None
         self._own: dict[int, Any] = {}
         self._own_tests: dict[str, Examples | list[Batch] | None] = {}
+        self._own_batch_sizes: dict[str, list[int]] = {}
         self._survivors: Sequence[int] = ()
         self._dead: Sequence[int] = ()
         if not isinstance(train, EachNode):
@@ -313,11 +314,20 @@ class UserData:
 
     def test_of(self, name: str, node: int) -> Examples | list[Batch] | None:
         """Returns a node's part of one of the `own_test_sets`, or None if it has none."""
-        node = self._survivors[node] if self._dead else node
-        label = f"{label_of_test(name)}({node})"
+        node, label = self._own_label(name, node)
         if label not in self._own_tests:  # An iterator can be read only once.
             self._own_tests[label] = self._opened_test(self.own_test_sets[name](node), label)
         return self._own_tests[label]
+
+    def test_batch_sizes(self, name: str, node: int) -> list[int]:
+        """Returns the sizes of the batches in which a node's test set was given."""
+        if not (test := self.test_of(name, node)):
+            return []
+        return self._own_batch_sizes.get(self._own_label(name, node)[1], [len(test)])
+
+    def _own_label(self, name: str, node: int) -> tuple[int, str]:
+        node = self._survivors[node] if self._dead else node
+        return node, f"{label_of_test(name)}({node})"
 
     def _opened_test(self, source: Any, label: str) -> Examples | list[Batch] | None:
         """Returns a node's test examples. Those of an iterator are joined into one batch."""
@@ -328,6 +338,7 @@ class UserData:
         batches = _read_test(source, self._eval_examples, self.normalizer, label)
         if len({_signature(batch, 1) for batch in batches}) > 1:
             raise ConfigError(f"{label} has examples of different shapes; pad them to one shape")
+        self._own_batch_sizes[label] = [leading_sizes(batch)[-1] for batch in batches]
         return [jax.tree.map(lambda *x: np.concatenate(x), *batches)] if batches else None
 
     def _examples(self, source: Any, name: str, batch_size: int) -> ArraySource | Indexed | None:
