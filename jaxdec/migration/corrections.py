@@ -6,7 +6,6 @@ from typing import Any
 from jaxdec import storage
 from jaxdec.config import factories
 from jaxdec.errors import print_warning
-from jaxdec.migration.former_scores import other_than_means
 from jaxdec.migration.runs import began_before
 from jaxdec.run.evaluation.evaluate import logged_prefix
 from jaxdec.run.run import Run
@@ -31,7 +30,7 @@ def of_run(run: Run) -> list[str]:
     has_shares = settings.config.node_microbatches is not None
     is_default = not settings.recalibrate_batches and settings.participation == 1
     applies = {
-        "test batches": is_recut and other_than_means(run.evaluator.trace),
+        "test batches": is_recut and any(run.evaluator.other_than_means()),
         "eval_examples": is_subset or (most and dataset.own_test_sets),
         "the nodes' weights": settings.has_masses and program.masses is not None,
         "unequal shares": has_shares and (named.gossips or named.delayed),
@@ -51,7 +50,7 @@ def curves(run: Run, rules: int) -> tuple[str, ...]:
         return ()
     program, dataset = run.program, run.data.dataset
     prefixes = map(logged_prefix, (*dataset.test_sets, *dataset.own_test_sets))
-    tested = [x + name for x in prefixes for name in other_than_means(run.evaluator.trace)]
+    tested = [x + name for x in prefixes for y in run.evaluator.other_than_means() for name in y]
     if rules:
         return tuple(tested)
     pooling = program.objective.pooling

@@ -5,7 +5,7 @@ import copy
 import dataclasses
 import functools
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
 import jax
@@ -17,7 +17,6 @@ from jaxdec.data.dataset import abstract_batch, sample
 from jaxdec.data.indexed import InOrder
 from jaxdec.data.normalize import format_shapes, leading_sizes
 from jaxdec.run.evaluation import drawing, eval_batches
-from jaxdec.run.evaluation.all_rows import Trace
 from jaxdec.run.evaluation.by_batches import ByBatches
 from jaxdec.run.evaluation.evaluate import Evaluation, NodeMetrics
 from jaxdec.run.evaluation.own_tests import OwnTests
@@ -27,6 +26,7 @@ from jaxdec.run.evaluation.small_evaluation import SmallEvaluation
 from jaxdec.run.evaluation.tally import Pass
 from jaxdec.run.program import Program
 from jaxdec.run.run_data import RunData
+from jaxdec.run.tasks.objective import REPORTED, WEIGHT
 from jaxdec.workdir.state import TrainState
 
 
@@ -119,18 +119,22 @@ class Evaluator:
         scores = self.scores(self.program.model.bind(params, statistics, self.program.model.frozen))
         return {f"eval/{name}": score for name, score in scores.items()}
 
-    @property
-    def trace(self) -> Trace | None:
-        """The loss on a shared test set, or else on a training batch, unless it is built in."""
+    def other_than_means(self) -> tuple[list[str], list[str]]:
+        """Returns the test metrics that are no plain means: functions of sums, and the others."""
         dataset = self.data.dataset
         if self.program.objective.has_only_means or not (
             dataset.test_sets or dataset.own_test_sets
         ):
-            return None
-        test = next(filter(None, dataset.test_sets.values()), None)
-        if trace := test and self._plans(self._sampled(test)).trace:
-            return trace
-        return self._planner(self._microbatch, eval_batches.row_count(self._microbatch), 1).trace
+            return [], []
+        batch, test = self._microbatch, next(filter(None, dataset.test_sets.values()), None)
+        if isinstance(test, list):
+            batch = jax.eval_shape(lambda x: x, test[0])
+        elif test:
+            batch = abstract_batch(_example(test), eval_batches.row_count(batch))
+        try:
+            return self._planner.other_than_means(batch)
+        except Exception:  # The loss needs the shapes of its test batches.
+            return [], sorted({REPORTED, *self.program.objective.metrics} - {WEIGHT})
 
     @property
     def _of_means(self) -> ByBatches:
@@ -140,9 +144,11 @@ class Evaluator:
     def _planner(self) -> Planner:
         program, is_quiet = self.program, not self.program.processes.is_first
         sizes = {} if program.placement.mesh is None else program.placement.mesh.shape
+        few = max(2, eval_batches.row_count(self._microbatch))
+        others = few, program.settings.eval_pooled, is_quiet
         if sizes.get("data", 1) * sizes.get("model", 1) == 1:
-            return Planner(program.objective, None, self.shared, is_quiet)
-        return Planner(program.mesh_objective, program.placement, {}, is_quiet)
+            return Planner(program.objective, None, self.shared, *others)
+        return Planner(program.mesh_objective, program.placement, {}, *others)
 
     def _once(self, trace: Callable[..., Any], *arguments: Any) -> Any:
         """Returns `trace(objective, *arguments)`, which another run may have computed."""
@@ -201,31 +207,35 @@ class Evaluator:
         if self.program.objective.has_only_means:
             return {Pass(name, self._of_means): self._batches(test, self.rows, self._batch_shards)}
 
-        def estimates(first: Batch, count: int, exact: frozenset[str], reason: str) -> Pass:
-            if count > 1:
-                planner.explain(name, exact, reason)
-            return Pass(name, planner.estimates(first, exact), is_estimate=count > 1)
+        like, plans, is_given = _example(test), self._plans(name, test), isinstance(test, list)
 
-        like, plans = _example(test), self._plans(test)
+        def estimates(first: Batch, count: int, exact: Collection[str], reason: str) -> Pass:
+            plan = ByBatches(skipped=frozenset(exact))
+            if count == 1:
+                return Pass(name, plan)
+            planner.explain(name, exact, reason, is_given=is_given)
+            if plans.needs_pooling and (settings.eval_pooled or not is_given):
+                plan = planner.estimates(first, exact, is_given=is_given)
+            return Pass(name, plan, is_estimate=True)
+
         found: dict[Pass, Iterable[Batch]] = {}
         if plans.exact is not None:
-            is_list = isinstance(test, list)
-            size = max(map(eval_batches.row_count, test)) if is_list else self._even_rows(len(test))
+            size = (
+                max(map(eval_batches.row_count, test)) if is_given else self._even_rows(len(test))
+            )
             batches = self._batches(test, size)
-            first = abstract_batch(like, size)
-            instead = functools.partial(estimates, first, len(batches), frozenset())
+            instead = functools.partial(estimates, abstract_batch(like, size), len(batches), ())
             found[Pass(name, plans.exact, size, instead=instead)] = batches
         if plans.reason is not None:
             rows = self.rows
             if plans.bytes_per_row:
                 rows = settings.eval_batch or eval_batches.coupled_rows(plans.bytes_per_row)
-            if not plans.keeps_order:
-                is_list = isinstance(test, list)
-                test = drawing.from_batches(test) if is_list else drawing.in_batches(test, rows)
+            test = test if plans.keeps_order else drawing.in_batches(test, rows)
             batches = self._batches(test, rows, 1 if plans.bytes_per_row else self._batch_shards)
-            first = like if isinstance(test, list) else abstract_batch(like, min(rows, len(test)))
-            exact = frozenset(plans.exact.names if plans.exact else ())
-            each = estimates(first, len(batches), exact, plans.reason)
+            first = like if is_given else abstract_batch(like, min(rows, len(test)))
+            each = estimates(
+                first, len(batches), plans.exact.names if plans.exact else (), plans.reason
+            )
             found[each._replace(bytes=rows * plans.bytes_per_row)] = batches
         return found
 
@@ -233,13 +243,15 @@ class Evaluator:
         most = self.program.settings.eval_examples
         return test if most is None or isinstance(test, list) else sample(test, most)
 
-    def _plans(self, test: Examples | list[Batch]) -> Plans:
-        settings, rows = self.program.settings, len(test)
-        if isinstance(test, list):
-            if not _have_equal_rows(test):
-                return Plans(None, "its batches do not have rows of one shape")
-            rows = sum(map(eval_batches.row_count, test))
-        return self._planner(_example(test), rows, settings.nodes + 1)
+    def _plans(self, name: str, test: Examples | list[Batch]) -> Plans:
+        models = self.program.settings.nodes + 1
+        if not isinstance(test, list):
+            return self._planner(_example(test), len(test), models)
+        if len(test) == 1:
+            return Plans(None, "it is one batch")
+        if not _have_equal_rows(test):
+            return Plans(None, "their rows differ in shape")
+        return self._planner.joined(name, test[0], list(map(eval_batches.row_count, test)), models)
 
     def _even_rows(self, count: int) -> int:
         """Returns the size of equal batches that hold `count` rows with the least padding."""
@@ -258,7 +270,15 @@ class Evaluator:
             own = [each and sample(each, most) for each in own]
         planner = None if program.objective.has_only_means else self._planner
         arguments = program.placement, self.rows, self._microbatch, self._test_budget
-        return OwnTests(name, own, *arguments, planner, self._of_means, program.settings.eval_batch)
+        others = planner, self._of_means, program.settings.eval_batch
+        return OwnTests(name, own, self._own_sizes(name), *arguments, *others)
+
+    def _own_sizes(self, name: str) -> list[list[int]]:
+        """Returns the sizes of the batches that the user has made of each own node's test set."""
+        dataset, most = self.data.dataset, self.program.settings.eval_examples
+        assert isinstance(dataset, sources.UserData)
+        sizes = (dataset.test_batch_sizes(name, node) for node in self.program.own_nodes)
+        return [[min(n, most or n) for n in own] for own in sizes]
 
     def _evaluation(
         self,

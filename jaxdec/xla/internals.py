@@ -115,6 +115,24 @@ def is_users_hijax(equation: core.JaxprEqn) -> bool:
     return is_hijax(equation) and not kind.__module__.startswith("jax.")
 
 
+def maps_entries(primitive: core.Primitive) -> bool:
+    """Returns whether JAX batches a primitive as one that is applied to each entry."""
+    from jax._src.interpreters import batching
+
+    rule = getattr(batching.fancy_primitive_batchers.get(primitive), "func", None)
+    return rule in (batching.vectorized_batcher, batching.broadcast_batcher)
+
+
+def with_variables(equation: core.JaxprEqn, inputs: list[Any], outputs: list[Any]) -> core.JaxprEqn:
+    """Returns an equation on other variables. Its effects on references follow them."""
+    new = dict(zip(map(id, equation.invars), inputs, strict=True))
+    effects = {
+        x.replace(input=new[id(x.input)]) if id(getattr(x, "input", None)) in new else x  # type: ignore[attr-defined]
+        for x in equation.effects
+    }
+    return equation.replace(invars=inputs, outvars=outputs, effects=effects)
+
+
 def scan_counts(equation: core.JaxprEqn) -> tuple[int, int]:
     """Returns how many operands of a `scan` are fixed, and how many are carried."""
     if "num_consts" in equation.params:

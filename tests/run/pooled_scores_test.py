@@ -1,4 +1,4 @@
-"""A reported score is that of all rows, whatever their order, the batches and the nodes."""
+"""A function of sums is that of all rows, whatever their order, the batches and the nodes."""
 
 import hypothesis
 import jax
@@ -62,6 +62,11 @@ def reference(data, kind=exact_metrics):
     return kind(np, data["x"].astype(float), data["y"])
 
 
+def mean_of_batches(parts):
+    each = [reference(rows(index), estimates) for index in parts]
+    return {k: np.average([x[k] for x in each], weights=list(map(len, parts))) for k in each[0]}
+
+
 def rows(index):
     return {name: x[index] for name, x in DATA.items()}
 
@@ -104,10 +109,12 @@ def test_no_score_depends_on_the_order_or_the_layout(lift, draw):
         }[form]
         loss = loss_with(exact_metrics, *[estimates] * is_coupled)
         found = evaluate(loss, test, lift=lift, **layout)
+        parts = np.array_split(index, {"arrays": 1, "iterator": 7, "own": layout["nodes"]}[form])
+        assert ("eval/auc_is_estimate" in found) == (is_coupled and len(parts) > 1)
         for name in ["eval/{}"] + ["eval/{}_nodes"] * (form != "own"):
             assert_close(found, reference(DATA), name)
             if is_coupled:
-                assert_close(found, reference(DATA, estimates), name)
+                assert_close(found, mean_of_batches(parts), name)
 
     check()
 
@@ -116,7 +123,8 @@ def test_own_test_sets_are_pooled_for_the_mean_model_and_not_for_the_nodes():
     parts = [np.arange(0, 701), np.arange(701, 800), np.arange(800, 960)]
     test = jaxdec.each_node(lambda i: rows(parts[i]) if i < 3 else None)
     found = evaluate(loss_with(exact_metrics, estimates), test, nodes=4, eval_batch=960)
-    assert_close(found, reference(DATA) | reference(DATA, estimates))
+    assert_close(found, reference(DATA) | mean_of_batches(parts))
+    assert "eval/auc_is_estimate" in found
     assert_close(
         {k: x[1] for k, x in found.items() if k.endswith("_nodes")},
         reference(rows(parts[1])),
@@ -131,11 +139,14 @@ def test_a_batch_of_one_row_is_pooled_too():
 
 
 @pytest.mark.parametrize("form", ["arrays", "iterator"])
-def test_a_ranking_is_estimated_from_random_batches_of_a_sorted_test_set(form, monkeypatch):
+def test_a_ranking_of_a_sorted_test_set_comes_from_random_batches_or_from_those_given(
+    form, monkeypatch
+):
     monkeypatch.setattr(plans, "MOST_BYTES", 2**12)
-    test = DATA if form == "arrays" else map(rows, np.split(np.arange(960), 8))
+    parts = np.split(np.arange(960), 1 if form == "arrays" else 8)
+    test = DATA if form == "arrays" else map(rows, parts)
     found = evaluate(loss_with(exact_metrics, estimates), test, nodes=1, eval_batch=120)
-    assert_close(found, reference(DATA, estimates), atol=0.03)
+    assert_close(found, mean_of_batches(parts), atol=0.03)
     assert_close(found, reference(DATA))
     assert [x for x in found if x.endswith("_is_estimate")] == [
         "eval/auc_is_estimate",

@@ -1,12 +1,11 @@
 """Computes what a loss returns on all test rows at once, while the model sees one batch at a time.
 
-The loss is traced on all rows, which takes no memory. Its head is what provably treats the rows
-separately, and runs on batches. These yield sums, maxima and the like, and for a formula such as a
-median a few numbers for each row. The tail is the rest, and runs once, on the host.
+The loss is traced on all rows. Its head is what provably treats the rows separately, and runs on
+batches. These yield sums, maxima and the like, and for a formula such as a median a few numbers for
+each row. The tail is the rest, and runs once, on the host.
 """
 
 import functools
-import hashlib
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
@@ -20,7 +19,7 @@ from jaxdec._typing import PyTree
 from jaxdec.errors import ConfigError
 from jaxdec.run.evaluation.eval_batches import row_count
 from jaxdec.run.evaluation.tally import ROWS, Parts
-from jaxdec.run.tasks import row_batches, wide
+from jaxdec.run.tasks import row_batches, row_digests, wide
 from jaxdec.run.tasks.objective import Objective
 from jaxdec.run.tasks.row_flow import Flow, Schedule
 from jaxdec.run.tasks.row_links import Cut
@@ -31,6 +30,8 @@ from jaxdec.xla.tracing.inlining import open_calls
 
 # The prefixes of the primitives that need the model's devices.
 _ON_DEVICES = ("cudnn_fusion", "dot_product_attention", "ffi_call", "pallas_call", "shard_map")
+# What is kept of each row is held in batches, joined, stacked over the models, and by the tail.
+_COPIES = 4
 
 
 class WrongPlanError(ConfigError):
@@ -48,6 +49,7 @@ class Trace:
       metrics: A function of a model's arrays and a batch.
       model: The shapes of those arrays.
       batch: The shapes of all rows.
+      programs: The compiled tails, which the traces of one loss share.
 
     Attributes:
       flow: How its variables depend on the rows.
@@ -56,9 +58,10 @@ class Trace:
       columns: Its inputs for the batch.
       sent: The variables that do not depend on the rows, and that a tail gets from the head,
         because they are smaller than the arrays of the model from which they come.
+      steady: The ids of the equations whose `wide.extent` is known not to grow with the rows.
     """
 
-    def __init__(self, metrics: Callable[[PyTree, PyTree], Any], model: PyTree, batch: PyTree):
+    def __init__(self, metrics: Callable[..., Any], model: PyTree, batch: PyTree, programs: Any):
         closed, names = jax.make_jaxpr(metrics, return_shape=True)(model, batch)
         jaxpr, self.constants = open_calls(closed)
         jaxpr = internals.dce_jaxpr(jaxpr, instantiate=True)[0]
@@ -74,6 +77,20 @@ class Trace:
                 for v in filter(self.flow.is_fixed, each.outvars):
                     costs[v] = min(cost, _bytes(v))
                     self.sent.update([v] * (_bytes(v) <= cost and not each.effects))
+        self.programs, self.steady = programs, set[int]()
+
+    def compare(self, twin: "Trace") -> None:
+        """Sets `steady`, given a trace on another number of rows."""
+        ours, theirs = self.flow.jaxpr.eqns, twin.flow.jaxpr.eqns
+        if [x.primitive for x in ours] == [x.primitive for x in theirs]:
+            pairs = zip(ours, theirs, strict=True)
+            self.steady = {id(x) for x, y in pairs if wide.extent(x) == wide.extent(y)}
+
+    @functools.cached_property
+    def digests(self) -> dict[Any, row_digests.Digest]:
+        """The digest of each variable that a tail may get from the head."""
+        head = AllRows(self, self.outputs).head
+        return dict(zip((v for v, _ in head.outputs), row_digests.of_outputs(head), strict=True))
 
 
 class AllRows:
@@ -91,15 +108,35 @@ class AllRows:
         self._tail: list[Any] = []
         for each in reversed(flow.jaxpr.eqns):
             is_read = any(v in needed and not self._is_from_head(v) for v in each.outvars)
-            if is_read or (each.effects and id(each) not in flow.steps):
+            may_write = jaxprs.has_reference(v for v in jaxprs.inputs_of(each) if v in needed)
+            prints = (
+                each.effects and id(each) not in flow.steps and len(names) == len(trace.outputs)
+            )
+            if is_read or may_write or prints:
                 self._tail.append(each)
                 needed |= dict.fromkeys(jaxprs.inputs_of(each))
         self._tail.reverse()
         made = {v for each in self._tail for v in each.outvars}
         self._kept = [v for v in needed if self._is_from_head(v) and v not in made]
-        self._head = Schedule(flow, [(v, flow.cuts.get(v)) for v in self._kept], trace.constants)
         kinds = (ROWS if v in flow.cuts else flow.merges.get(v, "same") for v in self._kept)
         self._keys = [(kind, str(i)) for i, kind in enumerate(kinds)]
+
+    @functools.cached_property
+    def head(self) -> Schedule:
+        """What runs on the batches."""
+        flow = self._trace.flow
+        return Schedule(flow, [(v, flow.cuts.get(v)) for v in self._kept], self._trace.constants)
+
+    @property
+    def digests(self) -> tuple[row_digests.Digest, ...]:
+        """A value that is equal for plans whose heads compute the same from a batch."""
+        return tuple(self._trace.digests[v] for v in self._kept)
+
+    @property
+    def has_only_sums(self) -> bool:
+        """Whether the rows meet only in sums, and are treated alike wherever they are."""
+        are_sums = all(kind in ("sum", "same") for kind, _ in self._keys)
+        return are_sums and not self.kernel and not any(x.has_positions for x in self.digests)
 
     def _is_from_head(self, variable: Any) -> bool:
         flow = self._trace.flow
@@ -107,13 +144,21 @@ class AllRows:
 
     def bytes(self, models: int) -> float:
         """Returns the memory for what several models keep, and for the intermediates of one."""
+        flow = self._trace.flow
+        kept = sum(_bytes(v) * (_COPIES if v in flow.cuts else 1) for v in self._kept)
         results = (v for each in jaxprs.walk(self._tail) for v in each.outvars)
         arrays = [v for v in results if isinstance(v.aval, jax.core.ShapedArray)]
-        return models * sum(map(_bytes, self._kept)) + jaxprs.bytes_of(arrays) + self._head.bytes
+        # Each iteration of a loop over the rows counts, which bounds its time as well.
+        loops = [each for each in self._tail if each.params.get("length", 0) >= flow.rows]
+        return (
+            models * kept + jaxprs.bytes_of(arrays) + jaxprs.bytes_written(loops) + self.head.bytes
+        )
 
     @property
     def kernel(self) -> str | None:
-        """A primitive of the tail that the host cannot run, such as an accelerator's kernel."""
+        """A part of the tail that the host cannot run, such as an accelerator's kernel."""
+        if jaxprs.has_reference(jaxprs.free_inputs(self._tail)):
+            return "a reference"
         names = (each.primitive.name for each in jaxprs.walk(self._tail))
         return next((name for name in names if name.startswith(_ON_DEVICES)), None)
 
@@ -137,26 +182,12 @@ class AllRows:
         if [(x.shape, x.dtype) for x in columns] != traced:
             raise WrongPlanError(self, "its rows differ in shape")
         window = row_batches.Window(flow.rows, size, numbers[1], numbers[2])
-        found = row_batches.run(self._head, window, [*model, *columns])
+        found = row_batches.run(self.head, window, [*model, *columns])
         for i, v in enumerate(self._kept):
             if cut := flow.cuts.get(v):
                 by_row = jnp.moveaxis(found[i], cut.axis, 0).reshape(cut.outer, size, -1)
                 found[i] = by_row.swapaxes(0, 1).reshape(size, -1)
         return {name: x for (_, name), x in zip(self._keys, found, strict=True)}
-
-    @functools.cache  # noqa: B019
-    def digest(self, size: int) -> str:
-        """Returns a text that is equal for plans whose heads compute the same on `size` rows."""
-        inputs: list[Any] = self._trace.flow.jaxpr.invars[len(self._trace.constants) :]
-        shapes = [jax.ShapeDtypeStruct(v.aval.shape, v.aval.dtype) for v in inputs]
-        start = len(shapes) - len(self._trace.columns)
-        columns = [x.update(shape=(size, *x.shape[1:])) for x in shapes[start:]]
-        closed = jax.make_jaxpr(self._of_batch)(shapes[:start], columns, np.zeros(3, np.int32))
-        found = hashlib.sha256(f"{self._keys}{closed.jaxpr}".encode())
-        for x in closed.consts:
-            is_key = jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
-            found.update(np.asarray(jax.random.key_data(x) if is_key else x).tobytes())
-        return found.hexdigest()
 
     def parts(self, outputs: Mapping[str, Any], count: int) -> Parts:
         found = {}
@@ -189,10 +220,21 @@ class AllRows:
         trace, read = self._trace, set(jaxprs.free_inputs(self._tail))
         outputs = [trace.outputs[name] for name in self.names]
         read.update(jaxprs.variables(outputs))
-        constants = zip(trace.flow.jaxpr.invars, trace.constants, strict=False)
-        return wide.function(
-            self._tail, self._kept, outputs, [x for x in constants if x[0] in read]
-        )
+        flow = trace.flow
+        constants = [
+            x for x in zip(flow.jaxpr.invars, trace.constants, strict=False) if x[0] in read
+        ]
+
+        def grows(v: Any) -> bool:
+            if not jnp.issubdtype(v.aval.dtype, jnp.integer) or flow.merges.get(v) in (
+                "sum",
+                "prod",
+            ):
+                return flow.merges.get(v) in ("sum", "prod")
+            return trace.digests[v].has_positions if v in self._kept else flow.rows in v.aval.shape
+
+        steady = {id(v) for v in (*self._kept, *dict(constants)) if not grows(v)} | trace.steady
+        return wide.function(self._tail, self._kept, outputs, constants, steady, trace.programs)
 
     def check(self, batch: PyTree, count: int, parts_of: Callable[[PyTree, int], Parts]) -> None:
         """Checks that the parts of half a batch stay the same if its other rows are replaced.

@@ -1,8 +1,8 @@
-"""Scores each node's model on its own test set, and the mean model on all of these together."""
+"""Scores each node's model on its own test set, and the mean model on all of these."""
 
 import collections
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -11,7 +11,10 @@ import numpy as np
 from jaxdec._typing import PyTree
 from jaxdec.data.dataset import abstract_batch
 from jaxdec.run.evaluation import eval_batches
+from jaxdec.run.evaluation.all_rows import AllRows
+from jaxdec.run.evaluation.by_batches import ByBatches
 from jaxdec.run.evaluation.own_tests import OwnTests
+from jaxdec.run.evaluation.plans import Plans
 from jaxdec.run.evaluation.tally import Plan, Position, Tally
 from jaxdec.run.tasks.objective import REPORTED, WEIGHT
 from jaxdec.workdir.estimates import ESTIMATE
@@ -24,56 +27,97 @@ Gather = Callable[[list[Any]], tuple[list[Any], int]]
 
 
 def evaluate(tests: OwnTests, score: Score, gather: Gather, scored: Any) -> dict[str, np.ndarray]:
-    """Returns the mean model's pooled metrics, and the nodes' with their mean and worst tenth.
+    """Returns the mean model's metrics, and the nodes' with their mean and worst tenth.
 
     Only the `scored` nodes with test data count. All processes call this.
     """
-    everyone, start = gather(tests.sizes.tolist())
-    sizes, pooled = np.array(everyone), np.zeros(len(everyone), int)
+    given, start = gather([x[x > 0].tolist() for x in tests.given])
+    sizes, pooled = np.array(list(map(sum, given))), np.zeros(len(given), int)
     pooled[scored] = sizes[scored]
     if not pooled.any():
         return {}
+    distinct, of_mean, of_nodes = (
+        sorted(set(sizes.tolist()) - {0}),
+        Metrics(),
+        [Metrics() for _ in sizes],
+    )
 
-    def run(tests: OwnTests, of_mean: Plan, of_size: Mapping[int, Plan], groups: Any) -> Any:
-        """Makes one pass for each group of sizes, whose plans have the same program."""
+    def add(
+        tests: OwnTests, plans: Mapping[int, Any], joined: Plan | None, names: Any = None
+    ) -> None:
+        """Adds the metrics of a plan for each size. The mean model's are `joined`, or averaged."""
         own = [Tally() for _ in tests.sizes], [Tally() for _ in tests.sizes]
-        firsts = (np.cumsum(pooled) - pooled)[start : start + len(tests.sizes)]
-        for group in groups:
-            if (is_member := np.isin(tests.sizes, group)).any():
-                _add_batches(tests, score, (of_size[group[0]], of_mean), is_member, firsts, own)
-        pairs = zip(tests.sizes, *own, strict=True)
-        found, _ = gather([(_of(of_size[n], x) if n else {}, y.as_message()) for n, x, y in pairs])
-        tally = Tally.joined(x for (_, x), n in zip(found, pooled, strict=True) if n)
-        return _of(of_mean, tally), [metrics for metrics, _ in found]
+        firsts = (np.cumsum(pooled) - pooled)[start : start + len(tests.sizes)] * bool(joined)
+        groups = collections.defaultdict(list)  # The sizes that share a program.
+        for n in sorted(set(tests.sizes.tolist()) - {0}):
+            groups[isinstance(plans[n], AllRows) and plans[n].digests].append(n)
+        for group in groups.values():
+            plan, is_member = plans[group[-1]], np.isin(tests.sizes, group)
+            _add_batches(tests, score, (plan, joined or plan), is_member, firsts, own)
+        found, _ = gather(
+            [
+                (_of(plans[n], x), y.as_message() if joined else _of(plans[n], y))
+                if n
+                else ({}, {})
+                for n, x, y in zip(tests.sizes, *own, strict=True)
+            ]
+        )
+        means = [x for (_, x), n in zip(found, pooled, strict=True) if n]
+        mean = _of(joined, Tally.joined(means)) if joined else _averaged(means, pooled[pooled > 0])
+        for old, new in zip([of_mean, *of_nodes], [mean, *(x for x, _ in found)], strict=True):
+            old |= {k: x for k, x in new.items() if k not in old and k in (names or new)}
 
-    distinct = sorted(set(sizes.tolist()) - {0})
     if (planner := tests.planner) is None:
-        mean, nodes = run(tests, tests.plan, dict.fromkeys(distinct, tests.plan), [distinct])
-        return _summary(mean, nodes, pooled)
+        add(tests, dict.fromkeys(distinct, tests.plan), tests.plan)
+        return _summary(of_mean, of_nodes, pooled)
     like = tests.filler
     if not sizes.all():  # A process without test data learns its columns, but none of its rows.
         empty = jax.tree.map(lambda x: np.asarray(x)[:0], tests.example)
         like = next((x for x in gather([empty])[0] if x is not None), like)
-    plans = {n: planner(like, n, 2) for n in (int(pooled.sum()), *distinct)}
-    exact = {n: x.exact for n, x in plans.items() if x.exact is not None}
-    of_mean, of_nodes, names = Metrics(), [Metrics() for _ in sizes], frozenset[str]()
-    if len(exact) == len(plans):
-        names = frozenset.intersection(*(frozenset(x.names) for x in exact.values()))
-        groups = collections.defaultdict(list)
-        for n in sorted(set(tests.sizes.tolist()) - {0}):
-            groups[len(distinct) > 1 and exact[n].digest(tests.size)].append(n)
-        of_mean, of_nodes = run(tests, exact[int(pooled.sum())], exact, groups.values())
-    if (inexact := next((x for x in plans.values() if x.reason), None)) is None:
+
+    def add_exact(joined: AllRows | None) -> Plans | None:
+        """Adds what is exact on each node's whole set, and returns a plan that is not, if any."""
+        wanted = joined.names if joined else None
+        plans = {n: planner(like, n, 2 * math.ceil(sizes.sum() / n), wanted) for n in distinct}
+        if names := set.intersection(
+            *({*(x.exact.names if x.exact else ())} for x in plans.values())
+        ):
+            add(tests, {n: x.exact for n, x in plans.items()}, joined, names)
+        return next((x for x in plans.values() if x.reason), None)
+
+    batches = [n for own, count in zip(given, pooled, strict=True) if count for n in own]
+    joined = planner.joined(tests.name, like, batches, 1) if len(batches) > 1 else Plans(None, "")
+    if joined.exact and not add_exact(joined.exact) and joined.reason is None:
         return _summary(of_mean, of_nodes, pooled)
-    planner.explain(tests.name, names, str(inexact.reason))
-    rows = None
-    if inexact.bytes_per_row:
-        rows = tests.eval_batch or eval_batches.coupled_rows(inexact.bytes_per_row)
-    unpadded = tests.unpadded(rows, draws=not inexact.keeps_order)
-    plan = planner.estimates(abstract_batch(like, min(unpadded.rows, max(distinct))), names)
-    mean, nodes = run(unpadded, plan, dict.fromkeys(distinct, plan), [distinct])
-    found = _summary(of_mean | mean, [x | y for x, y in zip(of_nodes, nodes, strict=True)], pooled)
-    return found and found | {name + ESTIMATE: np.ones(()) for name in mean if name != WEIGHT}
+    exact, has_batches = set(of_mean), any(len(own) > 1 for own in given)
+    inexact = Plans(None) if has_batches else add_exact(None)
+    marks = {*of_mean} - exact if len(batches) > 1 else set[str]()
+    if inexact is not None:
+        rows, known = tests.eval_batch or tests.rows, set(of_mean)
+        if inexact.bytes_per_row:
+            rows = tests.eval_batch or eval_batches.coupled_rows(inexact.bytes_per_row)
+        plan, is_cut = ByBatches(), any(len(own) == 1 and own[0] > rows for own in given)
+        if is_cut and inexact.reason:
+            planner.explain(tests.name, known, inexact.reason, is_given=False)
+            plan = planner.estimates(abstract_batch(like, rows), (), is_given=False)
+        add(
+            tests.unpadded(rows, draws=not inexact.keeps_order), dict.fromkeys(distinct, plan), None
+        )
+        new = {*of_mean} - known - {WEIGHT}
+        marks |= new if is_cut or len(batches) > 1 else set()
+        marks |= {f"{name}_nodes" for name in new if is_cut or has_batches}
+    if len(batches) > 1:
+        planner.explain(tests.name, exact, joined.reason or "of their size", is_given=True)
+    found = _summary(of_mean, of_nodes, pooled)
+    return found and found | {name + ESTIMATE: np.ones(()) for name in sorted(marks - {WEIGHT})}
+
+
+def _averaged(nodes: Sequence[Metrics], sizes: Collection[int]) -> Metrics:
+    """Returns the mean of some nodes' metrics, by their weights or else their sizes."""
+    plan, tally = ByBatches(), Tally()
+    for metrics, size in zip(nodes, sizes, strict=True):
+        tally.add({REPORTED: np.zeros(())} | metrics, Position.of(plan, 0, 0, size))
+    return _of(plan, tally)
 
 
 def _add_batches(
@@ -88,11 +132,11 @@ def _add_batches(
 
     `firsts` has the place of each node's first row among those of all nodes.
     """
-    done = np.zeros_like(firsts)
-    for number, (batch, counts) in enumerate(tests):
+    done = number = np.zeros_like(firsts)
+    for batch, counts in tests:
         if (active := np.flatnonzero(is_member & (counts > 0))).size:
             positions = [
-                Position(np.stack([np.full_like(done, number), first, counts], 1, dtype="i4"), plan)
+                Position(np.stack([number, first, counts], 1, dtype="i4"), plan)
                 for first, plan in zip((done, firsts + done), plans, strict=True)
             ]
             for outputs, position, own in zip(
@@ -103,7 +147,7 @@ def _add_batches(
                     of_node = jax.tree.unflatten(structure, [x[i, ...] for x in leaves])
                     own[i].add(of_node, Position(position.numbers[i], position.plan))
                     own[i].wait()
-        done = done + counts
+        done, number = done + counts, number + (counts > 0)
 
 
 def _of(plan: Plan, tally: Tally) -> Metrics:

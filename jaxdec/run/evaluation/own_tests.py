@@ -31,6 +31,7 @@ class OwnTests:
     Args:
       name: The name of the test set.
       own: The test set of each of the placement's own nodes, or None if it has none.
+      given: For each of these, the sizes of the batches that the user has made of it.
       placement: The devices of the nodes.
       rows: The largest batch size.
       like: The shapes of a training batch, for a process whose nodes have no test data.
@@ -41,6 +42,7 @@ class OwnTests:
 
     Attributes:
       sizes: The number of examples of each of the placement's nodes.
+      given: The sizes of each of these nodes' batches, filled up with zeros.
       example: A batch of one example, or None if this process has none.
       filler: The same, or else zeros.
     """
@@ -49,6 +51,7 @@ class OwnTests:
         self,
         name: str,
         own: Sequence[Examples | None],
+        given: Sequence[Sequence[int]],
         placement: Placement,
         rows: int,
         like: PyTree,
@@ -58,11 +61,13 @@ class OwnTests:
         eval_batch: int | None,
     ):
         self.name, self._budget, self.planner, self.plan = name, budget, planner, plan
-        self._pads, self._halves, self.eval_batch = planner is not None, True, eval_batch
+        self._pads, self.eval_batch = planner is not None, eval_batch
         self._own, self._nodes, self.rows = own, placement.own, rows
         self._placement = dataclasses.replace(placement, batch_axes=())
         self._batches: Callable[[], Iterable[tuple[PyTree, np.ndarray]]] | None = None
         self.sizes = placement.gather_own(np.array([len(each or ()) for each in own]))
+        most = max(1, placement.gather_own(np.array(list(map(len, given)))).max())
+        self.given = placement.gather_own(np.array([[*x, *[0] * (most - len(x))] for x in given]))
         firsts = [each.take(np.zeros(1, int)) for each in own if each]
         if len(shapes := sorted(set(map(format_shapes, firsts)))) > 1:
             raise ConfigError(
@@ -78,13 +83,13 @@ class OwnTests:
         """The size of the largest batch."""
         return min(int(self.sizes.max()), self.rows)
 
-    def unpadded(self, rows: int | None, *, draws: bool) -> "OwnTests":
-        """Returns batches for estimates. With `rows`, only a node's last one is smaller."""
+    def unpadded(self, rows: int, *, draws: bool) -> "OwnTests":
+        """Returns the batches as the user made them. A node's only one is cut into `rows`."""
         twin = copy.copy(self)
-        twin._batches, twin._pads, twin._halves = None, False, rows is None
-        twin.rows = rows or self.rows
+        twin._batches, twin._pads, twin.rows = None, False, rows
         if draws:
-            twin._own = [each and drawing.in_batches(each, twin.rows) for each in self._own]
+            pairs = zip(self._own, self.given[list(self._nodes), 0], strict=True)
+            twin._own = [drawing.in_batches(x, rows) if x and len(x) == n else x for x, n in pairs]
         return twin
 
     @property
@@ -130,11 +135,18 @@ class OwnTests:
 
     def _schedule(self) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         """Yields for each batch the index of each node's first example, and their numbers."""
-        left = self.sizes
+        left, ends = self.sizes, self.given.cumsum(1)
         while most := int(left.max()):
             size = min(most, self.rows)
-            if (left % size).any() and self._halves and not self._pads:
-                size = 1 << size.bit_length() - 1
-            counts = np.minimum(left, size) if self._pads else np.where(left >= size, size, 0)
+            if self.planner is None:
+                size = 1 << size.bit_length() - 1 if (left % size).any() else size
+                counts = np.where(left >= size, size, 0)
+            elif self._pads:
+                counts = np.minimum(left, size)
+            else:
+                ahead = ends - (self.sizes - left)[:, np.newaxis]
+                counts = ahead.min(1, where=ahead > 0, initial=most) * (left > 0)
+                counts = np.where(ends[:, 0] == self.sizes, np.minimum(counts, size), counts)
+                counts = np.where(counts == counts.max(), counts, 0)
             yield self.sizes - left, counts
             left = left - counts

@@ -33,35 +33,53 @@ _LINEAR = (
 )
 
 
-def find(objective: Objective, batch: PyTree, *, train: bool) -> Pooling | None:
+def find(
+    objective: Objective, batch: PyTree, *, train: bool, trusts_loss: bool = True, few: int = 0
+) -> Pooling | None:
     """Returns the pooling of batches like `batch`, or None if all metrics are averaged over them.
 
-    A training metric that grows with the batch, such as a count, stays a mean over batches.
+    A training metric that grows with the batch, such as a count, stays a mean over batches. With
+    `trusts_loss`, the reported loss counts as a mean even if it mixes rows. The traces have
+    multiples of `few` rows, by default of the batch's.
     """
+    loss, names, powers = _of_sums(objective, batch, few, train=train, trusts_loss=trusts_loss)
+    pooled = {k for k in names if loss.pooling([k], powers)}
+    if train and (every := loss.pooling(pooled, powers)):
+        pooled -= every.growing()
+    return loss.pooling(pooled, powers)
+
+
+def other_than_means(objective: Objective, batch: PyTree, few: int) -> tuple[list[str], list[str]]:
+    """Returns the test metrics that are no plain means: the functions of sums, and the others."""
+    loss, names, powers = _of_sums(objective, batch, few, train=False, trusts_loss=False)
+    if loss.weight is not None:  # A sum that is divided by a guarded weight has no power.
+        names = [
+            k for k in names if loss.metrics[k] not in loss.linear or id(loss.metrics[k]) in powers
+        ]
+    varying = (k for k, x in loss.metrics.items() if not loss.flow.is_fixed(x))
+    return names, [k for k in varying if not loss.is_of_sums(loss.metrics[k])]
+
+
+def _of_sums(
+    objective: Objective, batch: PyTree, few: int, *, train: bool, trusts_loss: bool
+) -> tuple["_Loss", list[str], dict[int, int]]:
+    """Returns a trace, its functions of sums that are no plain means, and `_Loss.powers`."""
     sizes = leading_sizes(batch)
+    trace = functools.partial(_Loss, objective, train=train, trusts_loss=trusts_loss)
 
     def traced(factor: int) -> _Loss | None:
         if len(sizes) != 1 or not all(x.ndim for x in jax.tree.leaves(batch)):
             return None
         try:
-            return _Loss(objective, abstract_batch(batch, factor * sizes[0]), train=train)
+            return trace(abstract_batch(batch, factor * min(sizes[0], few or sizes[0])))
         except Exception:  # It needs its batch size. Any other error recurs with that, below.
             return None
 
-    loss = traced(2)
-    larger = functools.cache(lambda: traced(4))
-    if loss is None:
-        loss, larger = _Loss(objective, batch, train=train), functools.cache(lambda: None)
+    loss = (first := traced(2)) or trace(batch)
     names = [k for k, x in loss.metrics.items() if loss.is_of_sums(x)]
     names = [k for k in names if not (train and loss.metrics[k] in loss.linear)]
-    if not names:
-        return None
-    powers = loss.powers(larger(), names)
-    names = [k for k in names if powers.get(id(loss.metrics[k])) != 0]
-    pooled = {k for k in names if loss.pooling([k], powers)}
-    if train and (every := loss.pooling(pooled, powers)):
-        pooled -= every.growing()
-    return loss.pooling(pooled, powers)
+    powers = loss.powers(first and traced(4), names) if names else {}
+    return loss, [k for k in names if powers.get(id(loss.metrics[k])) != 0], powers
 
 
 class _Loss:
@@ -69,10 +87,12 @@ class _Loss:
 
     Attributes:
       metrics: The variable of each metric, except the weight and any constant.
+      weight: That of the weight, if there is one.
+      flow: How its variables depend on the rows.
       linear: The variables that are linear in sums over the rows, or in the reported loss.
     """
 
-    def __init__(self, objective: Objective, batch: PyTree, *, train: bool):
+    def __init__(self, objective: Objective, batch: PyTree, *, train: bool, trusts_loss: bool):
         def metrics(
             batch: PyTree, key: Any, step: Any, params: Any, state: Any, frozen: Any
         ) -> Any:
@@ -89,14 +109,14 @@ class _Loss:
         columns = self._jaxpr.invars[len(constants) :][: len(jax.tree.leaves(batch))]
         if len(sizes := leading_sizes(batch)) == 1 and all(v.aval.shape for v in columns):  # type: ignore[attr-defined]
             cuts = [Cut(0) if v in columns else None for v in self._jaxpr.invars]
-            self._flow = flow = Flow(self._jaxpr, cuts, sizes[0], fixes_mixed=train)
+            self.flow = flow = Flow(self._jaxpr, cuts, sizes[0], fixes_mixed=train)
         else:
-            self._flow = flow = Flow(self._jaxpr, [None] * len(self._jaxpr.invars), 1)
+            self.flow = flow = Flow(self._jaxpr, [None] * len(self._jaxpr.invars), 1)
             readers = [x for x in self._jaxpr.eqns if set(jaxprs.inputs_of(x)) & set(columns)]
             later = jaxprs.descendants(readers, self._jaxpr.eqns)
             flow.mixed.update(columns, jaxprs.outputs_of([*readers, *later]))
         outputs = dict(zip(sorted(names), self._jaxpr.outvars, strict=True))
-        self._weight = self._unguarded(outputs.pop(WEIGHT, None))
+        self.weight = self._unguarded(outputs.pop(WEIGHT, None))
         self.metrics: dict[str, Any] = {k: x for k, x in outputs.items() if isinstance(x, core.Var)}
         self._reported = self._uncast(outputs[REPORTED])
         self._sums = {v for v, merge in flow.merges.items() if merge == "sum"}
@@ -108,7 +128,7 @@ class _Loss:
             is_pure = is_sum or (is_local and not each.effects)
             if varying and is_pure and all(map(self.is_of_sums, varying)):
                 (self.linear if self._is_linear(each) else self._functions).update(each.outvars)
-            elif any(v is self._reported for v in each.outvars) and varying:
+            elif trusts_loss and varying and any(v is self._reported for v in each.outvars):
                 self.linear.add(self._reported)
 
     def is_of_sums(self, variable: Any) -> bool:
@@ -117,9 +137,9 @@ class _Loss:
 
     def _is_linear(self, equation: Any) -> bool:
         name, operands = equation.primitive.name, equation.invars
-        varying = [v for v in operands if not self._flow.is_fixed(v)]
+        varying = [v for v in operands if not self.flow.is_fixed(v)]
         if name == "div" and len(varying) == 2:  # The log multiplies by the weight again.
-            by_weight = self._flow.are_alike(self._unguarded(operands[1]), self._weight)
+            by_weight = self.flow.are_alike(self._unguarded(operands[1]), self.weight)
             return by_weight and operands[0] in self.linear
         old, new = operands[-1].aval.dtype, equation.outvars[0].aval.dtype
         is_exact = not jnp.issubdtype(new, jnp.inexact)
@@ -127,7 +147,7 @@ class _Loss:
         if rounds or not self.linear.issuperset(varying):
             return False
         if name in ("div", "select_n"):
-            return self._flow.is_fixed(operands[name == "div"])
+            return self.flow.is_fixed(operands[name == "div"])
         return len(varying) == 1 if name in ("mul", "dot_general") else name in _LINEAR
 
     def _uncast(self, atom: Any) -> Any:
@@ -138,7 +158,7 @@ class _Loss:
         """Returns a variable without the casts and the maximum that keep a divisor from being 0."""
         atom = self._uncast(atom)
         made = self._makers.get(atom) if isinstance(atom, core.Var) else None
-        if made and made.primitive.name == "max" and self._flow.is_fixed(made.invars[1]):
+        if made and made.primitive.name == "max" and self.flow.is_fixed(made.invars[1]):
             return self._unguarded(made.invars[0])
         return atom
 
@@ -150,7 +170,7 @@ class _Loss:
         """
         ours, theirs = self._atoms(), larger._atoms() if larger else []
         if not larger or self._primitives() != larger._primitives():
-            return {id(x): 0 for x in ours if self._flow.is_fixed(x) or x is self._reported}
+            return {id(x): 0 for x in ours if self.flow.is_fixed(x) or x is self._reported}
         twins = dict(zip(map(id, ours), theirs, strict=True))
         atoms, leaves, equations = self._linear_part(names, twins)
         rng, known = np.random.default_rng(0), {*map(id, equations)}
@@ -181,7 +201,7 @@ class _Loss:
         self, names: Collection[str], twins: dict[int, Any]
     ) -> tuple[list[Any], list[Any], list[Any]]:
         """Returns the linear and fixed operands behind metrics, with their inputs and equations."""
-        flow, of_model = self._flow, set(self._jaxpr.invars) - self._constants.keys()
+        flow, of_model = self.flow, set(self._jaxpr.invars) - self._constants.keys()
         scaled = set[Any]()  # Rows that the batch size has entered. Their sums do not add up.
         for each in self._jaxpr.eqns:
             if not of_model.isdisjoint(jaxprs.inputs_of(each)):
@@ -229,7 +249,7 @@ class _Loss:
         for each in reversed(self._jaxpr.eqns):
             if any(id(v) in needed and id(v) not in powers for v in each.outvars):
                 operands = jaxprs.inputs_of(each)
-                if not all(self._flow.is_fixed(v) or self.is_of_sums(v) for v in operands):
+                if not all(self.flow.is_fixed(v) or self.is_of_sums(v) for v in operands):
                     return None
                 equations.append(each)
                 for v in each.outvars:

@@ -29,8 +29,8 @@ class Window(NamedTuple):
 
     rows: int
     size: int
-    first: jax.Array
-    real: jax.Array
+    first: Any
+    real: Any
 
     def shape(self, atom: Any, cut: Cut) -> tuple[int, ...]:
         """Returns the shape of the batch's part of a variable."""
@@ -105,10 +105,10 @@ def _results(step: Step, window: Window, operands: list[Any]) -> Sequence[Any]:
     if step.row_column is not None and step.operands[1]:
         own = jax.lax.broadcasted_iota("int32", operands[1].shape[:-1], step.operands[1].axis)
         operands[1] = operands[1].at[..., step.row_column].set(own.astype(operands[1].dtype))
-    return apply(equation, operands, **_resized(step, window))
+    return apply(equation, operands, **resized_params(step, window))
 
 
-def _resized(step: Step, window: Window) -> dict[str, Any]:
+def resized_params(step: Step, window: Window) -> dict[str, Any]:
     """Returns those parameters of an equation that hold the number of rows, for the batch."""
     equation, before, after = step.equation, step.operands[:1], step.results[0]
     name, params = equation.primitive.name, equation.params
@@ -220,7 +220,10 @@ def _neutral(merge: str | None, dtype: np.dtype) -> Any:
         return merge == "prod"
     if jnp.issubdtype(dtype, jnp.integer):
         return dtype.type(jnp.iinfo(dtype).min if merge == "max" else jnp.iinfo(dtype).max)
-    return merge == "min" if dtype == "bool" else -np.inf if merge == "max" else np.inf
+    if dtype == "bool":
+        return merge == "min"
+    largest = np.inf if np.isinf(dtype.type(np.inf)) else jnp.finfo(dtype).max  # As in float8.
+    return -largest if merge == "max" else largest
 
 
 def _random_bits(key: jax.Array, result: Any, cut: Cut, window: Window) -> jax.Array:

@@ -12,7 +12,7 @@ from jax.extend import core
 from jaxdec.run.tasks.row_links import Cut, links
 from jaxdec.xla import internals
 from jaxdec.xla.tracing.inlining import called, open_calls
-from jaxdec.xla.tracing.jaxprs import axis_names, bytes_of, inputs_of, walk
+from jaxdec.xla.tracing.jaxprs import axis_names, bytes_of, has_reference, inputs_of, walk
 
 Cuts = tuple[Cut | None, ...]
 
@@ -48,7 +48,8 @@ class Flow:
     Attributes:
       cuts: The variables in which each row depends only on that row of the inputs.
       merges: The reductions of such variables over the rows, each with `Link.merge`.
-      mixed: All other variables that depend on the rows.
+      mixed: All other variables that depend on the rows, and all references. Rows also count as
+        mixed once they meet an array that can only be made for all of them, as some noise can.
       steps: The step that computes each variable of `cuts` and `merges`, by its equation's id.
 
     >>> jaxpr = jax.make_jaxpr(lambda x: (x.max(1), x.max(), x.cumsum(0)))(jax.numpy.ones((5, 2)))
@@ -67,11 +68,14 @@ class Flow:
         self.mixed: set[Any] = set()
         self.steps: dict[int, Step] = {}
         self.makers: dict[Any, Any] = {v: each for each in jaxpr.eqns for v in each.outvars}
+        self._divisible: set[tuple[Any, Cut]] = set()
         for each in jaxpr.eqns:
             given = tuple(map(self.cut_of, each.invars))
             is_mixed = any(v in self.mixed or v in self.merges for v in inputs_of(each))
             is_possible = any(given) and (fixes_mixed or not is_mixed)
-            if is_possible and (step := self._step(each, given)):
+            if has_reference([*each.invars, *each.outvars]):
+                self.mixed.update(each.outvars)
+            elif is_possible and (step := self._step(each, given)) and self._has_parts(step):
                 self.steps[id(each)] = step
                 self.cuts |= {v: x for v, x in zip(each.outvars, step.results, strict=True) if x}
                 self.merges |= {v: x for v, x in zip(each.outvars, step.merges, strict=False) if x}
@@ -97,6 +101,20 @@ class Flow:
         x, y = self.makers[a], self.makers[b]
         is_same = x.primitive is y.primitive and repr(x.params) == repr(y.params)
         return is_same and len(x.outvars) == 1 and all(map(self.are_alike, x.invars, y.invars))
+
+    def _has_parts(self, step: Step) -> bool:
+        """Returns whether a batch can compute its own part of a step's fixed operands."""
+        pending, seen = [] if self._fixes_mixed else [step], set[tuple[Any, Cut]]()
+        for each in pending:  # The list grows meanwhile.
+            for atom, cut in zip(each.equation.invars, each.operands, strict=True):
+                made = cut and isinstance(atom, core.Var) and self.makers.get(atom)
+                if cut and made and self.is_fixed(atom) and (atom, cut) not in self._divisible:
+                    if not (earlier := _step_for(made, made.outvars.index(atom), cut, self.rows)):
+                        return False
+                    pending += [earlier] * ((atom, cut) not in seen)
+                    seen.add((atom, cut))
+        self._divisible |= seen
+        return True
 
     def _step(self, equation: Any, given: Cuts) -> Step | None:
         name, first = equation.primitive.name, next(filter(None, given))

@@ -1,7 +1,7 @@
 """Says along which axes a primitive treats the entries of its operands separately.
 
 The rules read only an equation's primitive, its parameters and its shapes. A primitive without a
-rule is taken to mix its entries along every axis.
+rule is taken to mix its entries along every axis, unless JAX batches it as an elementwise one.
 """
 
 import math
@@ -11,14 +11,11 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend import core
 
-_ELEMENTWISE = """abs acos acosh add add_any and asin asinh atan atan2 atanh bessel_i0e bessel_i1e
-    cbrt ceil clamp clz complex conj convert_element_type copy cos cosh digamma div eq eq_to erf
-    erf_inv erfc exp exp2 expm1 floor ge gt igamma igammac imag integer_pow is_finite le le_to
-    lgamma log log1p log2 logistic lt lt_to max min mul name ne neg nextafter not one_minus_square
-    or polygamma population_count pow random_clone random_fold_in random_seed real reduce_precision
-    regularized_incomplete_beta rem round rsqrt select_n sharding_constraint shift_left
-    shift_right_arithmetic shift_right_logical sign sin sinh sqrt square stop_gradient sub tan tanh
-    threefry2x32 xor zeta jaxdec_keep_sharding layout_constraint mulhi pvary"""
+from jaxdec.xla import internals
+
+# JAX's rules for batching do not show that these are elementwise.
+_ELEMENTWISE = """add_any clamp convert_element_type iota jaxdec_keep_sharding layout_constraint
+    name pvary select_n sharding_constraint stop_gradient"""
 # How the results of some rows and of the others combine, for a reduction over the rows.
 _MERGES = {
     "reduce_sum": "sum",
@@ -29,7 +26,8 @@ _MERGES = {
     "reduce_and": "min",
 }
 _OF_MATRICES = "cholesky eigh lu qr svd triangular_solve"
-_OF_LAST_AXIS = "bitcast_convert_type random_bits random_split random_unwrap random_wrap"
+_OF_LAST_AXIS = """bitcast_convert_type from_edtype random_bits random_split random_unwrap
+    random_wrap to_edtype"""
 
 
 class Link(NamedTuple):
@@ -53,8 +51,16 @@ def links(equation: core.JaxprEqn) -> Iterator[Link]:
     >>> [tuple(each) for each in links(product)]
     [((0, None), (0,), None), ((None, 1), (1,), None), ((1, 0), (None,), 'sum')]
     """
-    rule = _RULES.get(equation.primitive.name)
-    return iter(()) if rule is None else rule(equation)
+    atoms: list[Any] = equation.invars
+    # Other generators draw the numbers of a whole array of keys from its first.
+    has_other_keys = any(str(getattr(v.aval, "dtype", "")).endswith("rbg>") for v in atoms)
+    rule = rule_of(equation.primitive)
+    return iter(()) if rule is None or has_other_keys else rule(equation)
+
+
+def rule_of(primitive: core.Primitive) -> Callable[[Any], Iterator[Link]] | None:
+    """Returns the function that yields the links of a primitive's equations, if there is one."""
+    return _RULES.get(primitive.name, _in_place if internals.maps_entries(primitive) else None)
 
 
 def _shapes(atoms: Any) -> list[tuple[int, ...]]:
@@ -65,10 +71,10 @@ def _others(count: int, excluded: Any) -> list[int]:
     return [axis for axis in range(count) if axis not in excluded]
 
 
-def _in_place(equation: core.JaxprEqn, is_free: Callable[[int], bool]) -> Iterator[Link]:
+def _in_place(equation: Any, is_free: Callable[[int], bool] = lambda _: True) -> Iterator[Link]:
     """Links the free axes, which keep their place. Operands may be broadcast along them."""
     shapes = _shapes(equation.invars)
-    for axis, size in enumerate(equation.outvars[0].aval.shape):  # type: ignore[attr-defined]
+    for axis, size in enumerate(equation.outvars[0].aval.shape):
         if is_free(axis):
             operands = (axis if x[axis : axis + 1] == (size,) else None for x in shapes)
             yield Link(tuple(operands), (axis,) * len(equation.outvars))
@@ -201,7 +207,7 @@ def _scatter(equation: Any) -> Iterator[Link]:
 
 
 _RULES: dict[str, Callable[[Any], Iterator[Link]]] = {
-    **dict.fromkeys([*_ELEMENTWISE.split(), "iota"], lambda x: _in_place(x, lambda _: True)),
+    **dict.fromkeys(_ELEMENTWISE.split(), _in_place),
     **dict.fromkeys(_OF_LAST_AXIS.split(), lambda x: _leading(x, 0)),
     **dict.fromkeys(_OF_MATRICES.split(), lambda x: _leading(x, 2)),
     **dict.fromkeys([*_MERGES, "argmax", "argmin"], _without("axes")),

@@ -61,7 +61,7 @@ def _inlined(
                 results = add(inner, read(each.invars))
             else:  # One body may be called several times, so it needs new variables.
                 results = [core.Var(v.aval) for v in each.outvars]
-                equations.append(each.replace(invars=read(each.invars), outvars=results))
+                equations.append(internals.with_variables(each, read(each.invars), results))
             renamed.update(zip(each.outvars, results, strict=True))
         return read(body.outvars)
 

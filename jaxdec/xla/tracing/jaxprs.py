@@ -74,6 +74,11 @@ def walk(equations: Iterable[core.JaxprEqn]) -> Iterator[core.JaxprEqn]:
         yield from walk(inner_of(each))
 
 
+def has_reference(atoms: Iterable[Any]) -> bool:
+    """Returns whether any of a jaxpr's variables is a mutable reference."""
+    return any(isinstance(v.aval, jax.ref.AbstractRef) for v in atoms)
+
+
 def calls_python(equations: Iterable[core.JaxprEqn]) -> bool:
     """Returns whether the equations print, or have a callback."""
     return any(
