@@ -11,6 +11,7 @@ from flax import nnx
 
 import jaxdec
 from jaxdec.run.tasks.tracing import make_objective
+from jaxdec.xla.simulation import per_node
 from jaxdec.xla.tracing.jaxpr_split import split
 from jaxdec.xla.tracing.jaxprs import has_convolution, work_of
 
@@ -76,9 +77,11 @@ def _training(gossip, width=4, examples=4):
 
 
 @pytest.mark.slow
-def test_separate_nodes_match_vmap():
+def test_separate_nodes_match_vmap(monkeypatch):
     found = []
-    for vmapped in (True, False):
+    # Stacking the gradients takes one executable at once, and two in place.
+    for vmapped, most_nodes, executables in ((True, 6, 0), (False, 6, 3), (False, 5, 4)):
+        monkeypatch.setattr(per_node, "STACKED_AT_ONCE_NODES", most_nodes)
         step, state, batch = _training(GOSSIP)
         lifted = jaxdec.nodes.simulate(step, AXES, AXES, vmapped=vmapped)
         for t in range(6):
@@ -86,8 +89,9 @@ def test_separate_nodes_match_vmap():
         found.append((jax.tree.map(_plain, state), loss))
         assert (lifted.note is None) is vmapped
         assert lifted._cache_size() == 1
-        assert len(lifted._known) == (0 if vmapped else 4)  # All rounds share both stages.
-    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, rtol=1e-4, atol=1e-5), *found)
+        assert len(lifted._known) == executables  # All rounds share both stages.
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, rtol=1e-4, atol=1e-5), *found[:2])
+    jax.tree.map(np.testing.assert_array_equal, *found[1:])
     assert len(np.unique(found[0][1])) == 6
 
 

@@ -21,7 +21,7 @@ from jax import lax
 from jax.api_util import flatten_axes
 from jax.extend import core
 
-from jaxdec._arrays import default_device
+from jaxdec._arrays import default_device, tree_bytes
 from jaxdec.xla import compiler, internals, passes
 from jaxdec.xla.calls import determinism, donation, in_place
 from jaxdec.xla.calls.dispatch import PhasedJit, bind_keywords
@@ -44,6 +44,8 @@ _SMALL = 1e6
 # Avoids copying buffers that are read and then overwritten, such as the moments of accumulated
 # Adam. With it, XLA may overwrite a donated array that a loop has yet to read.
 _WITHOUT_LOOPS: compiler.Options = {"xla_cpu_copy_insertion_use_region_analysis": True}
+# Up to these sizes, a CPU holds the nodes' gradients twice, in order to stack them in one call.
+STACKED_AT_ONCE_NODES, STACKED_AT_ONCE_BYTES = 32, 2**25
 NUMBER = jax.ShapeDtypeStruct((), np.int32)
 
 
@@ -302,28 +304,49 @@ class _NodeExecutables:
         leaves = [*self._constants, *leaves]
         # Convert and compile in the calling thread, because settings such as x64 are thread-local.
         leaves = [x if isinstance(x, jax.Array) else jnp.asarray(x) for x in leaves]
-        alone, stack, joint, together = (
-            self._local_executable,
-            self._stack,
-            self._joint,
-            self.together,
-        )
+        alone, joint, together = self._local_executable, self._joint, self.together
         taken = [*itertools.compress(leaves, self._halves.takes)]
-        values = self._allocate()
-        lock = threading.Lock()
 
-        def compute(node: int) -> None:
-            nonlocal values
+        def compute(node: int) -> list[jax.Array]:
             found = alone(np.int32(node), taken)
-            if self._at_once > 1:  # Stack the outputs in the order in which nodes finish.
-                jax.block_until_ready(found)
+            # A thread takes its next node once it has finished this one.
+            return jax.block_until_ready(found) if self._at_once > 1 else found
+
+        if self._stacks_at_once:
+            values = self._stack_all(self._for_each_group(compute))
+        else:
+            values = self._stacked_in_place(compute)
+        arguments = joint.arguments(joint.tables, [*values, *leaves])
+        return joint.result(together(*arguments))
+
+    def _for_each_group[T](self, f: Callable[[int], T]) -> list[T]:
+        each = _threads().map if self._at_once > 1 else map
+        return list(each(f, range(0, self._nodes, self._group)))
+
+    def _stacked_in_place(self, compute: Callable[[int], list[jax.Array]]) -> list[jax.Array]:
+        """Stacks the outputs of the local stage in the order in which nodes finish."""
+        values, stack, lock = self._allocate(), self._stack, threading.Lock()
+
+        def add(node: int) -> None:
+            nonlocal values
+            found = compute(node)
             with lock:
                 values = stack(values, np.int32(node), found)
 
-        each = _threads().map if self._at_once > 1 else map
-        list(each(compute, range(0, self._nodes, self._group)))
-        arguments = joint.arguments(joint.tables, [*values, *leaves])
-        return joint.result(together(*arguments))
+        self._for_each_group(add)
+        return values
+
+    @functools.cached_property
+    def _stacks_at_once(self) -> bool:
+        is_plain = self._is_cpu and self._group == 1 and self._nodes <= STACKED_AT_ONCE_NODES
+        return is_plain and tree_bytes(self.values) <= STACKED_AT_ONCE_BYTES
+
+    @functools.cached_property
+    def _stack_all(self) -> jax.stages.Compiled:
+        """An executable that stacks the outputs of all nodes."""
+        stack = jax.jit(lambda found: [jnp.stack(x) for x in zip(*found, strict=True)])
+        found = [self._local_executable.out_info] * self._nodes
+        return self._compile_once(stack.lower(found), self._options)
 
     @functools.cached_property
     def _allocate(self) -> jax.stages.Compiled:
