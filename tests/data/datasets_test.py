@@ -20,7 +20,7 @@ from PIL import Image
 from jaxdec import data
 from jaxdec.data import placeholders
 from jaxdec.data.text import stdlib, token_files, tokens
-from jaxdec.data.vision import fashion_mnist, fashion_mnist_files, imagenet
+from jaxdec.data.vision import fashion_mnist, fashion_mnist_files, imagenet, records
 from jaxdec.data.vision.stored_images import Crop, StoredImages
 from jaxdec.tools import data as command
 
@@ -129,7 +129,8 @@ def test_a_missing_set_is_named_at_once_with_what_prepares_it(name, tmp_path):
     assert f"jaxdec data prepare {name} --data_dir={tmp_path}" in str(error.value)
 
 
-def test_fashion_mnist_is_what_its_files_hold(idx, tmp_path):
+def test_fashion_mnist_is_what_its_files_hold(idx, tmp_path, monkeypatch):
+    monkeypatch.setattr(records, "_LOADED_CHUNK", 7)
     folder, arrays = idx
     fashion_mnist.prepare(tmp_path, folder)
     found = data.load("fashion_mnist", tmp_path)

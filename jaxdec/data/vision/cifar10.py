@@ -102,8 +102,7 @@ def load(data_dir: pathlib.Path, augment: bool = True) -> Dataset:
 
 
 def _examples(data_dir: pathlib.Path, split: str, augment: Augment | None) -> ImageExamples:
-    source = records.Records("cifar10", "cifar10", data_dir, split)
-    found = source.take(range(len(source)))
+    found = list(records.Records("cifar10", "cifar10", data_dir, split))
     images = np.stack([np.asarray(decode(record["image"])) for record in found])
     labels = np.array([record["label"] for record in found])
     return ImageExamples(images, labels, MEAN, DEVIATION, augment)

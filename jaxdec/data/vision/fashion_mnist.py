@@ -67,8 +67,7 @@ def load(data_dir: pathlib.Path) -> Dataset:
 
 
 def _examples(data_dir: pathlib.Path, split: str) -> ImageExamples:
-    source = records.Records("fashion_mnist", TFDS_NAME, data_dir, split)
-    found = source.take(range(len(source)))
+    found = list(records.Records("fashion_mnist", TFDS_NAME, data_dir, split))
     pixels = b"".join(record["image"] for record in found)
     images = np.frombuffer(pixels, np.uint8).reshape(-1, 28, 28, 1)
     labels = np.array([record["label"] for record in found])

@@ -8,7 +8,7 @@ import importlib.util
 import itertools
 import pathlib
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -25,6 +25,7 @@ FORMAT = "array_record"
 INFO = "dataset_info.json"
 _READERS = 3  # Threads per call, which hide the latency of a disk. TFDS would start one per shard.
 _CHUNK = 256  # Records that a pass over the split reads at a time.
+_LOADED_CHUNK = 4096  # The same for a split that fits into memory.
 
 
 def location(tfds_name: str, data_dir: pathlib.Path) -> pathlib.Path:
@@ -125,6 +126,21 @@ class Records:
                 return list(itertools.chain(*shares))
         except (MemoryError, RuntimeError, ValueError) as error:  # A thread may fail to start.
             raise self._damaged(error) from error
+
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        """Yields all records, faster than `take`. A thread reads one chunk ahead."""
+        from tensorflow_datasets.proto import tf_example_pb2
+
+        every = range(len(self))
+        chunks = [every[first : first + _LOADED_CHUNK] for first in every[::_LOADED_CHUNK]]
+        with ThreadPoolExecutor(1) as thread:
+            reads = (thread.submit(self._source.__getitems__, chunk) for chunk in [*chunks, ()])
+            for chunk, (read, _) in zip(chunks, itertools.pairwise(reads), strict=True):
+                try:
+                    found = [_parse_example(x, tf_example_pb2.Example) for x in read.result()]
+                except Exception:  # `take` names the record that is damaged.
+                    found = self.take(chunk)
+                yield from found
 
     def column(self, key: str) -> list[Any]:
         """Returns one feature of all records."""
