@@ -230,6 +230,9 @@ class SharedPrograms:
                 self._evaluation.prepare(
                     state.params, state.statistics, program.node_weights(state)
                 )
+            elif not execution.has_small_batches(program):  # Such runs are not stacked.
+                batch = program.abstract_batch()
+                self.step_one.prepare(state, batch, *others, phase=program.phases[0])
 
     def digest(self, state: TrainState, rate: float) -> Hashable:
         """Returns a value that is equal for two runs only if one's step can serve the other."""
