@@ -27,7 +27,7 @@ from jaxdec.topology import Topology, blocks
 Part = Literal["training", "frozen", "test data", "evaluation", "metrics", "weights", "precision"]
 Code = dict[Part, dict[str, Description]]
 SCORING = ("test data", "evaluation", "metrics")  # The parts on which training does not depend.
-RULES = 2  # See `Identity.rules`.
+RULES = 3  # See `Identity.rules`.
 
 _OPTIONS = ("enable_x64", "default_prng_impl", "threefry_partitionable", "random_seed_offset")
 _PRECISION = "jax_default_matmul_precision"
@@ -58,6 +58,7 @@ class Identity:
       rules: The version of the rules by which the run computes its metrics.
       package: The source of jaxdec that has last trained or scored the run, if it is known.
       built_in: The descriptions of what that source does in the run.
+      scored: The description of the loss on as many rows of each test set as it scores at once.
     """
 
     code: Code | None = None
@@ -77,6 +78,7 @@ class Identity:
     rules: int = 0
     package: dict[str, Any] | None = None
     built_in: Code | None = None
+    scored: dict[str, Description] = dataclasses.field(default_factory=dict)
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> "Identity":
@@ -174,6 +176,7 @@ def run_identity(run: Run, like: Identity, *, is_finished: bool = False) -> Iden
             found,
             data={name: x for each in everyone for name, x in each.items()},
             own_tests=_own_tests(run),
+            scored=_scored(run),
             parameters=[list(x.shape) for x in jax.tree.leaves(model.params)],
         )
     if settings.model_name is None and settings.restore is None:  # That brings its own weights.
@@ -243,7 +246,8 @@ def differences(old: Identity, new: Identity, *, may_swap: bool = False) -> list
     for name in (x for x in old.options if old.options[x] != new.options.get(x, old.options[x])):
         text = f"JAX's option {name} ({old.options[name]}, now {new.options[name]})"
         found.append(Difference("precision" if name == _PRECISION else "training", text))
-    found += (x for x in _code_differences(old, new) if x.is_known or not has_same_source(old, new))
+    of_code = [*_code_differences(old, new), *_scored_differences(old, new, found)]
+    found += (x for x in of_code if x.is_known or not has_same_source(old, new))
     return [*found, *_built_in_differences(old, new), *_weight_differences(old, new)]
 
 
@@ -265,6 +269,23 @@ def _code_differences(old: Identity, new: Identity) -> Iterator[Difference]:
         for name in dict.fromkeys([*now, *before]):
             if found := _difference(old, new, part, name, before.get(name), now.get(name)):
                 yield found._replace(curves=_curves(part, before.get(name), now.get(name)))
+
+
+def _scored_differences(
+    old: Identity, new: Identity, of_data: list[Difference]
+) -> Iterator[Difference]:
+    """Yields the edits that may show only on many rows, such as another cutoff of a ranking."""
+    replaced = {name for each in of_data if each.is_known for name in each.curves}
+    for name, now in new.scored.items():
+        before = old.scored.get(name, {})
+        if "each" not in before or "each" not in now or ("own" in now and old.nodes != new.nodes):
+            continue
+        if any(before[key] != now[key] for key in ("inputs", "batches")):
+            if not replaced.issuperset(curves := _curves("evaluation", before, None)):
+                yield Difference("evaluation", f"{name} (which rows it joins)", curves=curves)
+        elif change := descriptions.change(before, now):
+            found = _unless_moved(old, new, "evaluation", name, change)
+            yield found._replace(curves=_curves("evaluation", before, now))
 
 
 def _built_in_differences(old: Identity, new: Identity) -> Iterator[Difference]:
@@ -396,6 +417,19 @@ def _evaluations(
         found = {"evaluation": described | {"prefix": "eval/"}} if "operations" in described else {}
     if run.task.scores is not None:
         found["scores"] = {}  # Its code is compared along with that of the callbacks.
+    return found
+
+
+def _scored(run: Run) -> dict[str, Description]:
+    """Returns `Identity.scored` on the first process. All processes call this."""
+    if run.program.objective.has_only_means:
+        return {}
+    batches, found = run.evaluator.largest_batches(), {}
+    for name, (batch, numbers) in batches.items() if run.processes.is_first else ():
+        described = traces.describe_evaluation(run.program, [batch], None, run.shared, None)
+        notes: Description = {"prefix": logged_prefix(name), "batches": numbers}
+        notes |= {"own": True} if name in run.data.dataset.own_test_sets else {}
+        found[_evaluation_of(sources.label_of_test(name))] = described | notes
     return found
 
 

@@ -65,12 +65,12 @@ class Finished(NamedTuple):
         """Returns how the call's scoring differs from that of a record."""
         found = (x for x in record.differences(old, self.new) if x.part in record.SCORING)
         kept = [x for x in found if x.is_known or x.is_seen or not self.goes_on]
-        return kept + _corrected(self.run, old)
+        return kept + _corrected(self.run, old, is_finished=True)
 
 
-def _corrected(run: Run, old: Identity) -> list[Difference]:
+def _corrected(run: Run, old: Identity, *, is_finished: bool) -> list[Difference]:
     """Returns a difference if a saved run has metrics that jaxdec now computes in another way."""
-    curves = corrections.curves(run, old.rules)
+    curves = corrections.curves(run, old.rules, is_finished=is_finished)
     text = "how jaxdec computes the metrics (see the changelog)"
     return [Difference("evaluation", text, curves=curves)] if curves else []
 
@@ -160,7 +160,7 @@ def check_unfinished(
         labels = run.data.labels if record.is_needed(run) else ()
         notes = {"labels": labels, "linen": is_linen, "job": job_file.attempt()}
         content = json.dumps(dataclasses.asdict(new) | notes)
-        changed = known + _corrected(run, old)
+        changed = known + _corrected(run, old, is_finished=False)
         return content, any(name.startswith("eval/") for x in changed for name in x.curves)
 
     return run.processes.on_first(decide, ConfigError)
@@ -256,4 +256,4 @@ def refuse(folder: storage.Path, changes: Sequence[Difference]) -> None:
 
 def listed(differences: Sequence[Difference]) -> str:
     """Returns the first differences as text."""
-    return first_few([x.text for x in differences], _SHOWN)
+    return first_few(list(dict.fromkeys(x.text for x in differences)), _SHOWN)

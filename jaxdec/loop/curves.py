@@ -1,8 +1,10 @@
 """Finds the curves of a saved log that an edit of the metrics or callbacks has made stale."""
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
+
+import numpy as np
 
 from jaxdec.loop.reporting.callback_record import EVERY, Entry
 from jaxdec.loop.reporting.metrics import LOGGED, MARKS, history_of, logged_by_callbacks
@@ -11,6 +13,7 @@ from jaxdec.workdir.estimates import OF_NODES
 Record = dict[str, Any]
 
 _OF_OPTIMIZER = ("train/gradient_norm", "train/learning_rate")
+_ROUNDING = 1e-4  # The relative difference up to which two scores agree.
 
 
 class StaleCurves(NamedTuple):
@@ -57,6 +60,28 @@ def find_stale(
         found.logged.update(logged_by_callbacks(records).keys() - known)
     for _ in same:  # A callback may read what another has logged.
         found.logged.update(*(entry.logs for entry in same if found.read_by(entry)))
+    return found
+
+
+def contradicted(
+    records: Sequence[Record], doubted: Collection[str], final: Mapping[str, Any]
+) -> set[str]:
+    """Returns those `doubted` metrics of a log whose last values are not the `final` ones.
+
+    `doubted` is as in `Difference.curves`. A task's `scores` are not among `final`.
+    """
+    history = history_of(each for each in records if LOGGED not in each)
+    end, found = max((each["step"] for each in records), default=0), set()
+    for name in find_stale(records, doubted, (), ()).own:
+        values = history[name]
+        if name in final and end in values:
+            old, new = (np.asarray(x, float) for x in (values[end], final[name]))
+            agrees = old.shape == new.shape and np.allclose(old, new, _ROUNDING, 0, equal_nan=True)
+        elif name != measure(name):  # The nodes' scores follow the mean model's.
+            continue
+        else:
+            agrees = name.startswith("eval/") and name not in doubted and values.keys() == {end}
+        found.update([] if agrees else [measure(name)])
     return found
 
 

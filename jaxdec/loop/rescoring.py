@@ -42,12 +42,12 @@ from jaxdec.workdir.estimates import OF_NODES
 from jaxdec.workdir.state import TrainState
 
 
-def score_again(store: Store, plan: Plan) -> None:
+def score_again(store: Store, rescoring: scoring_changes.Rescoring) -> None:
     """Sets the store's records and summary, and saves them. All processes call this.
 
     Raises:
-      ConfigError: A new callback would have stopped the run, or kept an earlier model, or a file
-        of the user's is in the way.
+      ConfigError: A callback has decided by a metric whose value has changed, a new one would have
+        stopped the run or kept an earlier model, or a file of the user's is in the way.
     """
     run, folder, step = store.run, store.folder, store.summary["steps"]
     assert folder is not None
@@ -57,9 +57,14 @@ def score_again(store: Store, plan: Plan) -> None:
     state, evaluation = start.state, run.evaluator.create()
     if run.program.recalibrate_batches:
         DataOrder(run.data, step, start.position).skip_used()
+    scores = _test_metrics(run, evaluation, state)
+    plan = rescoring.plan(scores)
     record, known = CallbackRecord(run), plan.scores
     record.resume([Entry(**each) if each else None for each in plan.earlier])
-    scores = evaluate(run, evaluation, state, known and with_nan(known["final"]))
+    with device_memory.explaining_function("scores"):
+        scores |= (
+            with_nan(known["final"]) if known else run.evaluator.final_scores(evaluation, state)
+        )
     scores = {name: x for name, x in scores.items() if name.startswith("eval/")}
     log.history, others = _without_last_scores(list(map(with_nan, plan.records)), step)
     log.evaluation(step, others | scores)
@@ -93,14 +98,16 @@ def score_again(store: Store, plan: Plan) -> None:
     store.on_each_disk(lambda: _save(store, plan, content, lines, kept), CheckpointError)
 
 
-def evaluate(
-    run: Run, evaluation: Evaluation, state: TrainState, known: Record | None = None
-) -> dict[str, Any]:
-    """Returns the test metrics of a state, and its `Task.scores`, unless these are `known`."""
-    with device_memory.explaining_evaluation(run.evaluator):
-        scores = evaluation(*state.evaluated, int(state.step), run.program.node_weights(state))
+def evaluate(run: Run, evaluation: Evaluation, state: TrainState) -> dict[str, Any]:
+    """Returns the test metrics of a state, and its `Task.scores`."""
+    scores = _test_metrics(run, evaluation, state)
     with device_memory.explaining_function("scores"):
-        return scores | (run.evaluator.final_scores(evaluation, state) if known is None else known)
+        return scores | run.evaluator.final_scores(evaluation, state)
+
+
+def _test_metrics(run: Run, evaluation: Evaluation, state: TrainState) -> dict[str, Any]:
+    with device_memory.explaining_evaluation(run.evaluator):
+        return evaluation(*state.evaluated, int(state.step), run.program.node_weights(state))
 
 
 def _called(run: Run, plan: Plan) -> list[Callback]:

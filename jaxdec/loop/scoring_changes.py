@@ -34,7 +34,6 @@ class Plan(NamedTuple):
     """How a finished run is scored again.
 
     Attributes:
-      reasons: What has changed.
       identity: The fields of fingerprint.json that change.
       first: The content of `FIRST`.
       records: The part of the first log that still holds.
@@ -45,7 +44,6 @@ class Plan(NamedTuple):
       score_names: What earlier `scores` have returned, or None if that is not known.
     """
 
-    reasons: str
     identity: dict[str, Any]
     first: dict[str, Any]
     records: list[Record]
@@ -55,9 +53,22 @@ class Plan(NamedTuple):
     score_names: list[str] | None
 
 
-def plan(
+class Rescoring(NamedTuple):
+    """The need to score a finished run again.
+
+    Attributes:
+      reasons: What has changed.
+      plan: Returns the plan, given the final model's test metrics, or raises as `find` does. All
+        processes call it.
+    """
+
+    reasons: str
+    plan: Callable[[Mapping[str, Any]], Plan]
+
+
+def find(
     run: Run, folder: storage.Path, compared: fingerprint.Finished, on_each_disk: Callable[..., Any]
-) -> Plan | None:
+) -> Rescoring | None:
     """Returns None if the run's scores are those of `run`. All processes call this.
 
     Raises:
@@ -82,8 +93,13 @@ def plan(
         return None
     first = read(lambda: _first_scoring(folder, old))
     latest = {"callbacks": saved, "summary": read(lambda: workdir.read_summary(folder))}
-    decide = functools.partial(_decide, folder, compared, reasons, first, latest, now)
-    return Plan(*run.processes.on_first(decide, ConfigError))
+
+    def plan(final: Mapping[str, Any] | None) -> Plan:
+        decide = functools.partial(_decide, folder, compared, final, first, latest, now)
+        return Plan(*run.processes.on_first(decide, ConfigError))
+
+    plan(None)  # It refuses at once what no final value can save.
+    return Rescoring(reasons, plan)
 
 
 def refuse(folder: storage.Path, entry: Entry, reason: str) -> None:
@@ -101,14 +117,21 @@ def refuse_state(folder: storage.Path, paths: Sequence[used_objects.Path]) -> No
 def _decide(
     folder: storage.Path,
     compared: fingerprint.Finished,
-    reasons: str,
+    final: Mapping[str, Any] | None,
     first: dict[str, Any],
     latest: Mapping[str, Any],
     now: CallbackRecord,
 ) -> Plan:
-    """Plans a new scoring. `latest` has the "callbacks" and the "summary" of the workdir now."""
+    """Plans a new scoring. `latest` has the "callbacks" and the "summary" of the workdir now.
+
+    A metric that is computed in another way counts as the same unless its `final` value differs.
+    """
     old, new = Identity.from_json(first["identity"]), compared.new
-    changed = [name for each in compared.of_scoring(old) for name in each.curves]
+    found = compared.of_scoring(old)
+    changed = {name for each in found if each.part != "evaluation" for name in each.curves}
+    if final is not None:
+        doubted = {name for each in found if each.part == "evaluation" for name in each.curves}
+        changed |= curves.contradicted(first["records"], doubted, final)
     earlier, others = _matched(first["callbacks"], old, new, now)
     same = [each for each in earlier if each is not None]
     stale = curves.find_stale(first["records"], changed, same, others)
@@ -136,7 +159,6 @@ def _decide(
     if scores is None:
         refuse_state(folder, now.state_in_scores(earlier))
     return Plan(
-        reasons,
         fingerprints.as_complete_as(vars(new), first["identity"]),
         first,
         [with_null(each) for each in curves.without(first["records"], stale)],

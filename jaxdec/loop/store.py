@@ -78,7 +78,7 @@ class Store:
     final: Callable[[], tuple[Model, Model]] | None = None
     measured: dict[str, Any] | None = None
     summary: dict[str, Any]
-    rescoring: scoring_changes.Plan | None = None
+    rescoring: scoring_changes.Rescoring | None = None
     _saved_config: dict[str, Any]  # Some fields of the run whose checkpoint this one starts from.
 
     def __init__(self, run: Run, folder: storage.Path | None):
@@ -143,7 +143,7 @@ class Store:
             return False
         self._check_rules(folder, finished=True)
         if compared := fingerprint.check_finished(self.run, folder, self):
-            self.rescoring = scoring_changes.plan(self.run, folder, compared, self.on_each_disk)
+            self.rescoring = scoring_changes.find(self.run, folder, compared, self.on_each_disk)
         self.run, self.summary = self._with_frozen(folder), summary
         self.records = self.agreed(read_records(folder))
         return True

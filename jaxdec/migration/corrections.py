@@ -41,16 +41,23 @@ def of_run(run: Run) -> list[str]:
     return [name for name in applies if applies[name]]
 
 
-def curves(run: Run, rules: int) -> tuple[str, ...]:
-    """Names the logged metrics that `rules` got wrong, or with "eval/" all test metrics.
+def curves(run: Run, rules: int, *, is_finished: bool) -> tuple[str, ...]:
+    """Names the logged metrics that `rules` may have got wrong, or with "eval/" all test metrics.
 
-    The rules 0 averaged every metric over batches, and the rules 1 some.
+    The rules 0 averaged every metric over batches, and the rules 1 some. The rules 2 joined the
+    user's batches, and widened what follows an operation that mixes rows. A finished run can tell
+    by its final values which of its scores were right, so it checks them all.
     """
-    if rules > 1:
+    if rules > 2:
         return ()
     program, dataset = run.program, run.data.dataset
-    prefixes = map(logged_prefix, (*dataset.test_sets, *dataset.own_test_sets))
-    tested = [x + name for x in prefixes for y in run.evaluator.other_than_means() for name in y]
+    prefixes = list(map(logged_prefix, (*dataset.test_sets, *dataset.own_test_sets)))
+    if is_finished:
+        has_tests = any(dataset.test_sets.values()) or dataset.own_test_sets
+        tested = ["eval/"] if has_tests and not program.objective.has_only_means else []
+    else:
+        of_sums, others = run.evaluator.other_than_means()
+        tested = [x + name for x in prefixes for name in others + of_sums * (rules < 2)]
     if rules:
         return tuple(tested)
     pooling = program.objective.pooling

@@ -4,6 +4,7 @@ import collections
 import copy
 import dataclasses
 import functools
+import json
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
@@ -12,6 +13,7 @@ import jax
 import numpy as np
 
 from jaxdec._typing import PyTree
+from jaxdec.config.defaults import MAX_EVAL_BATCH
 from jaxdec.data import Batch, Examples, prefetch, sources
 from jaxdec.data.dataset import abstract_batch, sample
 from jaxdec.data.indexed import InOrder
@@ -135,6 +137,31 @@ class Evaluator:
             return self._planner.other_than_means(batch)
         except Exception:  # The loss needs the shapes of its test batches.
             return [], sorted({REPORTED, *self.program.objective.metrics} - {WEIGHT})
+
+    def largest_batches(self) -> dict[str, tuple[Batch, list[Any]]]:
+        """Returns the largest batch on which the loss scores each test set. All processes call it.
+
+        With it come the numbers that decide which rows meet in a score.
+        """
+        settings, dataset, found = self.program.settings, self.data.dataset, {}
+
+        def of_rows(like: Batch, rows: int, models: int) -> tuple[Batch, list[Any]]:
+            plans, size = self._planner(like, rows, models), settings.eval_batch
+            rows = rows if plans.exact else min(rows, size or MAX_EVAL_BATCH)
+            return abstract_batch(like, rows), [plans.reason and size]
+
+        for name, whole in dataset.test_sets.items():
+            if (test := self._sampled(whole)) and isinstance(test, list):
+                found[name] = max(test, key=eval_batches.row_count), [settings.eval_pooled]
+            elif test:
+                found[name] = of_rows(_example(test), len(test), settings.nodes + 1)
+        for name, own in dataset.own_tests(self.program.own_nodes):
+            everyone = self.program.processes.gather(json.dumps(self._own_sizes(name)))
+            if sizes := sorted({n for each in everyone for x in json.loads(each) for n in x}):
+                like = next((_example(each) for each in own if each), self._microbatch)
+                batch, numbers = of_rows(like, sizes[-1], 2)
+                found[name] = batch, [*numbers, settings.eval_pooled, *sizes]
+        return found
 
     @property
     def _of_means(self) -> ByBatches:

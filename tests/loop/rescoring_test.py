@@ -365,3 +365,28 @@ def test_a_restored_run_goes_on_with_its_callbacks_and_its_clock(tmp_path):
     assert result.history["virtual_seconds"] == pytest.approx(
         whole.history["virtual_seconds"], 0.01
     )
+
+
+@pytest.mark.parametrize("form", ["arrays", "own"])
+def test_an_edit_that_shows_only_on_many_rows_is_scored_again(form, tmp_path):
+    def with_cutoff(k):
+        return lambda w, x: (((w - x) ** 2).mean(), {"top": jax.numpy.sort(x)[:k].mean()})
+
+    rows = np.arange(60, dtype="f")
+    test = rows if form == "arrays" else jaxdec.each_node(lambda i: rows[: 5 + 55 * i])
+    first = fit(tmp_path, with_cutoff(20), test=test, steps=4)
+    second = again(tmp_path, with_cutoff(50), test=test, steps=4)
+    assert [x.summary["eval/top_nodes"][1] for x in (first, second)] == [9.5, 24.5]
+    assert list(second.history["eval/top"]) == [4]
+    assert second.history["eval/loss"] == first.history["eval/loss"]
+
+
+def test_another_eval_pooled_scores_the_run_again(tmp_path):
+    def loss(w, x):
+        return ((w - x) ** 2).mean(), {"root": x.mean() ** 0.5}
+
+    first = fit(tmp_path, loss, test=iter([X, 49 * X]), steps=4)
+    second = again(tmp_path, loss, test=iter([X, 49 * X]), steps=4, eval_pooled=False)
+    assert [x.summary["eval/root"] for x in (first, second)] == pytest.approx([5, 4])
+    assert list(second.history["eval/root"]) == [4]
+    assert second.history["eval/loss"] == first.history["eval/loss"]
