@@ -374,8 +374,9 @@ def test_a_maximum_in_float8_ignores_the_padding():
 # The primitives of `jax.lax` that have no rule in `row_links`, because `Flow` follows them itself,
 # or because they count as mixing their entries.
 WITHOUT_RULE = """after_all all_gather all_to_all approx_top_k axis_index cond create_token
-    custom_linear_solve device_put optimization_barrier pmax pmin ppermute psum ragged_all_to_all
-    reduce_xor reshape rng_bit_generator rng_uniform scan select_and_scatter while"""
+    custom_linear_solve dce_sink device_put optimization_barrier pmax pmin ppermute psum
+    ragged_all_to_all reduce_xor reshape rng_bit_generator rng_uniform scan select_and_scatter
+    while"""
 
 
 @pytest.mark.oldest
@@ -532,6 +533,9 @@ def test_ordinary_layers_run_on_batches():
         evaluation = run.evaluator.create()
         assert_exact(evaluation(*run.program.initial_model()), loss, test)
     assert [each.plan.bytes(1) < 200 for each in evaluation.test_sets] == [True]
+    with jax.numpy_rank_promotion("allow"):
+        run = build(loss, iter([test, {"x": test["x"][:4]}]), train=test)
+        assert [each.is_estimate for each in run.evaluator.create().test_sets] == [False]
 
 
 def with_median(w, batch):

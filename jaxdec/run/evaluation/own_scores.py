@@ -14,7 +14,7 @@ from jaxdec.run.evaluation import eval_batches
 from jaxdec.run.evaluation.all_rows import AllRows
 from jaxdec.run.evaluation.by_batches import ByBatches
 from jaxdec.run.evaluation.own_tests import OwnTests
-from jaxdec.run.evaluation.plans import Plans
+from jaxdec.run.evaluation.plans import Planner, Plans
 from jaxdec.run.evaluation.tally import Plan, Position, Tally
 from jaxdec.run.tasks.objective import REPORTED, WEIGHT
 from jaxdec.workdir.estimates import ESTIMATE
@@ -31,85 +31,107 @@ def evaluate(tests: OwnTests, score: Score, gather: Gather, scored: Any) -> dict
 
     Only the `scored` nodes with test data count. All processes call this.
     """
-    given, start = gather([x[x > 0].tolist() for x in tests.given])
-    sizes, pooled = np.array(list(map(sum, given))), np.zeros(len(given), int)
-    pooled[scored] = sizes[scored]
-    if not pooled.any():
+    scores = _Scores(tests, score, gather, scored)
+    if not scores.counted.any():
         return {}
-    distinct, of_mean, of_nodes = (
-        sorted(set(sizes.tolist()) - {0}),
-        Metrics(),
-        [Metrics() for _ in sizes],
-    )
+    if tests.planner is None:
+        scores.add(tests, dict.fromkeys(scores.distinct, tests.plan), tests.plan)
+    else:
+        scores.add_all(tests.planner)
+    found = _summary(scores.of_mean, scores.of_nodes, scores.counted)
+    marks = sorted(scores.estimates - {WEIGHT, f"{WEIGHT}_nodes"})
+    return found and found | {name + ESTIMATE: np.ones(()) for name in marks}
+
+
+class _Scores:
+    """The metrics of one evaluation, to which each pass over the nodes' test sets adds some.
+
+    Attributes:
+      counted: For each node of the run, the number of its rows that count for the mean model.
+      distinct: The sizes of the nodes' sets.
+      of_mean: The mean model's metrics.
+      of_nodes: Those of each node's model.
+      estimates: The names that get a mark.
+    """
+
+    def __init__(self, tests: OwnTests, score: Score, gather: Gather, scored: Any):
+        self._tests, self._score, self._gather = tests, score, gather
+        self._given, self._start = gather([x[x > 0].tolist() for x in tests.given])
+        self._sizes = sizes = np.array(list(map(sum, self._given)))
+        self.counted = np.zeros_like(sizes)
+        self.counted[scored] = sizes[scored]
+        self.distinct = sorted(set(sizes.tolist()) - {0})
+        self.of_mean, self.of_nodes = Metrics(), [Metrics() for _ in sizes]
+        self.estimates: set[str] = set()
+
+    def add_all(self, planner: Planner) -> None:
+        """Adds the functions of sums, then what is exact on each node's set, and then the rest."""
+        tests, like = self._tests, self._tests.filler
+        if not self._sizes.all():  # A process without test data learns its columns, but no rows.
+            empty = jax.tree.map(lambda x: np.asarray(x)[:0], tests.example)
+            like = next((x for x in self._gather([empty])[0] if x is not None), like)
+        batches = [n for i in np.flatnonzero(self.counted) for n in self._given[i]]
+        joined = planner.joined(tests.name, like, batches, 1) if len(batches) > 1 else Plans(None)
+        if joined.exact and not self._add_exact(planner, like, joined.exact) and not joined.reason:
+            return
+        pooled, has_batches = set(self.of_mean), any(len(own) > 1 for own in self._given)
+        if rest := Plans(None) if has_batches else self._add_exact(planner, like, None):
+            self._add_by_batches(planner, like, rest)
+        if len(batches) > 1:
+            self.estimates |= self.of_mean.keys() - pooled
+            planner.explain(tests.name, pooled, joined.reason or "of their size", is_given=True)
+
+    def _add_exact(self, planner: Planner, like: PyTree, joined: AllRows | None) -> Plans | None:
+        """Adds what is exact on each node's whole set, and returns a plan that is not, if any."""
+        wanted, total = joined.names if joined else None, self._sizes.sum()
+        # What two models keep of all nodes' rows is in memory at once.
+        plans = {n: planner(like, n, 2 * math.ceil(total / n), wanted) for n in self.distinct}
+        each = [set(x.exact.names if x.exact else ()) for x in plans.values()]
+        if names := set.intersection(*each):
+            self.add(self._tests, {n: x.exact for n, x in plans.items()}, joined, names)
+        return next((x for x in plans.values() if x.reason), None)
+
+    def _add_by_batches(self, planner: Planner, like: PyTree, plans: Plans) -> None:
+        tests, known, plan = self._tests, set(self.of_mean), ByBatches()
+        rows = tests.eval_batch or tests.rows
+        if plans.bytes_per_row:
+            rows = tests.eval_batch or eval_batches.coupled_rows(plans.bytes_per_row)
+        has_several = any(len(own) > 1 or sum(own) > rows for own in self._given)
+        if has_several and plans.reason:
+            planner.explain(tests.name, known, plans.reason, is_given=False)
+            plan = planner.estimates(abstract_batch(like, rows), (), is_given=False)
+        batches = tests.unpadded(rows, draws=not plans.keeps_order)
+        self.add(batches, dict.fromkeys(self.distinct, plan), None)
+        for name in self.of_mean.keys() - known if has_several else ():
+            self.estimates |= {name, f"{name}_nodes"}
 
     def add(
-        tests: OwnTests, plans: Mapping[int, Any], joined: Plan | None, names: Any = None
+        self, tests: OwnTests, plans: Mapping[int, Any], joined: Plan | None, names: Any = None
     ) -> None:
         """Adds the metrics of a plan for each size. The mean model's are `joined`, or averaged."""
-        own = [Tally() for _ in tests.sizes], [Tally() for _ in tests.sizes]
-        firsts = (np.cumsum(pooled) - pooled)[start : start + len(tests.sizes)] * bool(joined)
+        tallies = [Tally() for _ in tests.sizes], [Tally() for _ in tests.sizes]
+        counted = self.counted
+        firsts = (np.cumsum(counted) - counted)[self._start :][: len(tests.sizes)] * bool(joined)
         groups = collections.defaultdict(list)  # The sizes that share a program.
         for n in sorted(set(tests.sizes.tolist()) - {0}):
             groups[isinstance(plans[n], AllRows) and plans[n].digests].append(n)
         for group in groups.values():
             plan, is_member = plans[group[-1]], np.isin(tests.sizes, group)
-            _add_batches(tests, score, (plan, joined or plan), is_member, firsts, own)
-        found, _ = gather(
-            [
-                (_of(plans[n], x), y.as_message() if joined else _of(plans[n], y))
-                if n
-                else ({}, {})
-                for n, x, y in zip(tests.sizes, *own, strict=True)
-            ]
+            _add_batches(tests, self._score, (plan, joined or plan), is_member, firsts, tallies)
+
+        def results(size: int, own: Tally, mean: Tally) -> tuple[Metrics, Any]:
+            if not size:
+                return {}, None
+            return _of(plans[size], own), mean.as_message() if joined else _of(plans[size], mean)
+
+        found, _ = self._gather(list(map(results, tests.sizes, *tallies)))
+        means = [found[i][1] for i in np.flatnonzero(counted)]
+        mean = (
+            _of(joined, Tally.joined(means)) if joined else _averaged(means, counted[counted > 0])
         )
-        means = [x for (_, x), n in zip(found, pooled, strict=True) if n]
-        mean = _of(joined, Tally.joined(means)) if joined else _averaged(means, pooled[pooled > 0])
-        for old, new in zip([of_mean, *of_nodes], [mean, *(x for x, _ in found)], strict=True):
+        news = [mean, *(own for own, _ in found)]
+        for old, new in zip([self.of_mean, *self.of_nodes], news, strict=True):
             old |= {k: x for k, x in new.items() if k not in old and k in (names or new)}
-
-    if (planner := tests.planner) is None:
-        add(tests, dict.fromkeys(distinct, tests.plan), tests.plan)
-        return _summary(of_mean, of_nodes, pooled)
-    like = tests.filler
-    if not sizes.all():  # A process without test data learns its columns, but none of its rows.
-        empty = jax.tree.map(lambda x: np.asarray(x)[:0], tests.example)
-        like = next((x for x in gather([empty])[0] if x is not None), like)
-
-    def add_exact(joined: AllRows | None) -> Plans | None:
-        """Adds what is exact on each node's whole set, and returns a plan that is not, if any."""
-        wanted = joined.names if joined else None
-        plans = {n: planner(like, n, 2 * math.ceil(sizes.sum() / n), wanted) for n in distinct}
-        if names := set.intersection(
-            *({*(x.exact.names if x.exact else ())} for x in plans.values())
-        ):
-            add(tests, {n: x.exact for n, x in plans.items()}, joined, names)
-        return next((x for x in plans.values() if x.reason), None)
-
-    batches = [n for own, count in zip(given, pooled, strict=True) if count for n in own]
-    joined = planner.joined(tests.name, like, batches, 1) if len(batches) > 1 else Plans(None, "")
-    if joined.exact and not add_exact(joined.exact) and joined.reason is None:
-        return _summary(of_mean, of_nodes, pooled)
-    exact, has_batches = set(of_mean), any(len(own) > 1 for own in given)
-    inexact = Plans(None) if has_batches else add_exact(None)
-    marks = {*of_mean} - exact if len(batches) > 1 else set[str]()
-    if inexact is not None:
-        rows, known = tests.eval_batch or tests.rows, set(of_mean)
-        if inexact.bytes_per_row:
-            rows = tests.eval_batch or eval_batches.coupled_rows(inexact.bytes_per_row)
-        plan, is_cut = ByBatches(), any(len(own) == 1 and own[0] > rows for own in given)
-        if is_cut and inexact.reason:
-            planner.explain(tests.name, known, inexact.reason, is_given=False)
-            plan = planner.estimates(abstract_batch(like, rows), (), is_given=False)
-        add(
-            tests.unpadded(rows, draws=not inexact.keeps_order), dict.fromkeys(distinct, plan), None
-        )
-        new = {*of_mean} - known - {WEIGHT}
-        marks |= new if is_cut or len(batches) > 1 else set()
-        marks |= {f"{name}_nodes" for name in new if is_cut or has_batches}
-    if len(batches) > 1:
-        planner.explain(tests.name, exact, joined.reason or "of their size", is_given=True)
-    found = _summary(of_mean, of_nodes, pooled)
-    return found and found | {name + ESTIMATE: np.ones(()) for name in sorted(marks - {WEIGHT})}
 
 
 def _averaged(nodes: Sequence[Metrics], sizes: Collection[int]) -> Metrics:
