@@ -99,7 +99,8 @@ def test_the_same_command_finds_the_run_of_the_extended_sweep(recwarn):
     done = runs.call("sweep", "--workdir=extended", *flags)
     assert done.returncode == 0, done.stderr
     (found,) = rows.read(pathlib.Path("extended")).values()
-    assert (found["workdir"], found["eval/loss"]) == (saved["workdir"], saved["eval/loss"])
+    assert found["workdir"] == saved["workdir"]
+    assert found["eval/loss"] == pytest.approx(saved["eval/loss"])  # It has been scored again.
     (folder,) = pathlib.Path("extended/runs").iterdir()
     assert list(jaxdec.load_arrays(folder).history["eval/loss"]) == [2, 4]
 
