@@ -3,17 +3,17 @@
 from typing import NamedTuple
 
 import jax
-import jax.numpy as jnp
 import optax
 
-from jaxdec.algorithms import blocks, linear, stability
+from jaxdec.algorithms import blocks, linear, rescaling, stability
 from jaxdec.gossip import Gossip
 
 
 class QgDmsgdState(NamedTuple):
     """State of `qg_dmsgd`."""
 
-    momentum: optax.Updates  # The quasi-global momentum m̂.
+    velocity: optax.Updates  # The quasi-global momentum times the last learning rate, γ m̂.
+    last_rate: jax.Array  # The last positive learning rate, a scalar.
 
 
 def qg_dmsgd(
@@ -29,7 +29,8 @@ def qg_dmsgd(
 
     The momentum m̂ follows the change in the parameters X, including gossip. With gradients G,
     X⁺ = W (X − γ (G + β m̂)); m̂ ← μ m̂ + (1 − μ)(X − X⁺)/γ. A step with γ = 0 leaves m̂ unchanged.
-    The graph may be time-varying.
+    The graph may be time-varying. If γ more than doubles in a step, m̂ shrinks so that γ m̂ only
+    doubles, which keeps a warm restart from blowing it up.
 
     Args:
       gossip: The gossip operator. Its mixing matrices W must be doubly stochastic.
@@ -63,7 +64,7 @@ def qg_dmsgd(
     stability.check("qg_dmsgd", gossip, linear.quasi_global, momentum, mu_)
 
     def init_fn(params: optax.Params) -> QgDmsgdState:
-        return QgDmsgdState(optax.tree.zeros_like(params))
+        return QgDmsgdState(optax.tree.zeros_like(params), rescaling.initial_rate(params))
 
     def step_fn(
         updates: optax.Updates,
@@ -73,15 +74,12 @@ def qg_dmsgd(
         phase: int | jax.Array,
         key: jax.Array | None,
     ) -> tuple[optax.Updates, QgDmsgdState]:
-        direction = blocks.add(updates, blocks.scale(momentum, state.momentum))
-        step = blocks.scale(-rate, direction)
+        ratio, last_rate = rescaling.factor(rate, state.last_rate)
+        velocity = blocks.scale(ratio, state.velocity)
+        step = blocks.subtract(blocks.scale(-rate, updates), blocks.scale(momentum, velocity))
         step = blocks.add(step, gossip(optax.apply_updates(params, step), phase, key))
-
-        def follow(m: jax.Array, u: jax.Array) -> jax.Array:
-            moves, gamma = blocks.divisor(rate, m.dtype)
-            return jnp.where(moves, mu_ * m - (1 - mu_) * u / gamma, m)
-
-        return step, QgDmsgdState(jax.tree.map(follow, state.momentum, step))
+        velocity = blocks.subtract(blocks.scale(mu_, velocity), blocks.scale(1 - mu_, step))
+        return step, rescaling.unless_paused(last_rate, QgDmsgdState(velocity, last_rate), state)
 
     core = blocks.transform_from_step("qg_dmsgd", init_fn, step_fn, learning_rate, gossip=gossip)
     return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)

@@ -8,6 +8,8 @@ These methods keep v = γ m and the last rate instead, and multiply v by `factor
 The steps are the same while the rate is positive and at most doubles.
 """
 
+from typing import Any
+
 import jax
 import jax.numpy as jnp
 import optax
@@ -38,3 +40,8 @@ def factor(rate: float | jax.Array, last_rate: jax.Array) -> tuple[jax.Array, ja
     divides = last_rate > 0
     bounded = jnp.where(rate > LARGEST_FACTOR * last_rate, LARGEST_FACTOR * last_rate, rate)
     return jnp.where(divides, bounded / jnp.where(divides, last_rate, 1), 1), rate
+
+
+def unless_paused(rate: jax.Array, new: Any, old: Any) -> Any:
+    """Returns `new`, or at a rate of 0 `old`, for a momentum that waits until the rate returns."""
+    return optax.tree.where(rate > 0, new, old)

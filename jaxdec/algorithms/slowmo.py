@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdec.algorithms import blocks
+from jaxdec.algorithms import blocks, rescaling
 from jaxdec.gossip import Gossip
 
 
@@ -14,8 +14,9 @@ class SlowmoState(NamedTuple):
     """State of `slowmo`."""
 
     momentum: optax.Updates  # The inner momentum m.
-    slow_momentum: optax.Updates  # The outer momentum u.
+    slow_velocity: optax.Updates  # The outer momentum times the last learning rate, γ u.
     anchor: optax.Params  # The parameters x₀ after the last outer step.
+    last_rate: jax.Array  # The last positive learning rate, a scalar.
 
 
 def slowmo(
@@ -36,7 +37,8 @@ def slowmo(
     global average, every node gets the same result x̄, and the outer step follows:
     u ← β_s u + (x₀ − x̄)/γ; x₀ ← x₀ − α γ u; X⁺ = x₀. If γ is zero, the outer step uses
     x₀ ← x₀ − α (x₀ − x̄) and u is unchanged. The inner momentum m stays local and is never reset.
-    See Wang et al., arXiv 1910.00643, algorithm 1.
+    If γ more than doubles in a step, u shrinks so that γ u only doubles, which keeps a warm restart
+    from blowing it up. See Wang et al., arXiv 1910.00643, algorithm 1.
 
     Args:
       gossip: The gossip operator. Its topology must come from `topology.with_mean`.
@@ -76,7 +78,8 @@ def slowmo(
 
     def init_fn(params: optax.Params) -> SlowmoState:
         zeros = optax.tree.zeros_like(params)
-        return SlowmoState(zeros, zeros, jax.tree.map(jnp.array, params))
+        anchor = jax.tree.map(jnp.array, params)
+        return SlowmoState(zeros, zeros, anchor, rescaling.initial_rate(params))
 
     def step_fn(
         updates: optax.Updates,
@@ -92,21 +95,19 @@ def slowmo(
         mean = optax.apply_updates(params, step)
         at_mean = phase % every == every - 1
 
-        def slow(u: jax.Array, anchor: jax.Array, x: jax.Array) -> jax.Array:
-            moves, gamma = blocks.divisor(rate, u.dtype)
-            return jnp.where(at_mean & moves, slow_momentum * u + (anchor - x) / gamma, u)
-
-        def move(u: jax.Array, anchor: jax.Array, x: jax.Array) -> jax.Array:
-            moves, gamma = blocks.divisor(rate, u.dtype)
-            drift = jnp.where(moves, gamma * u, anchor - x)
-            return jnp.where(at_mean, anchor - slow_learning_rate * drift, anchor)
-
-        slow_momentum_ = jax.tree.map(slow, state.slow_momentum, state.anchor, mean)
-        anchor = jax.tree.map(move, slow_momentum_, state.anchor, mean)
+        ratio, last_rate = rescaling.factor(rate, state.last_rate)
+        velocity = blocks.scale(ratio, state.slow_velocity)
+        drift = blocks.subtract(state.anchor, mean)
+        outer_step = blocks.add(blocks.scale(slow_momentum, velocity), drift)
+        moved = blocks.subtract(state.anchor, blocks.scale(slow_learning_rate, outer_step))
+        velocity, anchor = optax.tree.where(at_mean, (outer_step, moved), (velocity, state.anchor))
         step = jax.tree.map(
             lambda x, new, base: jnp.where(at_mean, new - x, base), params, anchor, step
         )
-        return step, SlowmoState(fast, slow_momentum_, anchor)
+        velocity, last_rate = rescaling.unless_paused(
+            last_rate, (velocity, last_rate), (state.slow_velocity, state.last_rate)
+        )
+        return step, SlowmoState(fast, velocity, anchor, last_rate)
 
     core = blocks.transform_from_step("slowmo", init_fn, step_fn, learning_rate, gossip=gossip)
     return blocks.with_clipping_and_l2(core, weight_decay, clip_norm, decay)

@@ -1,11 +1,11 @@
-"""Continues runs from before the momentum of DecentLaM followed the learning rate by default.
+"""Continues runs from before a momentum followed the learning rate in a bounded way.
 
-Up to 0.14, `rescale_momentum=None` meant False. Later versions save True in its place. With True,
-the state held the paper's m, and not v = γ m and the last rate γ.
+Up to 0.14, DecentLaM's `rescale_momentum=None` meant False. Later versions save True in its place.
+With True, the state held the paper's m, and not v = γ m and the last rate γ. So did the states of
+quasi-global momentum and of SlowMo's outer momentum.
 """
 
 import dataclasses
-import functools
 import json
 import re
 from collections.abc import Iterable, Iterator
@@ -27,7 +27,11 @@ KEPT = (
     "algorithm.rescale_momentum=False; use another workdir for the paper's steps"
 )
 
-_FIELD = re.compile(r"(opt_state(?:\..+?)??\.inner)\.(momentum|velocity|last_rate)(\..+)?")
+_FIELD = re.compile(
+    r"(opt_state(?:\..+?)??\.inner)\.((?:slow_)?(?:momentum|velocity)|last_rate)(\..+)?"
+)
+_RENAMED = {"momentum": "velocity", "slow_momentum": "slow_velocity"}
+_FIELD_OF = {"decentlam": "momentum", "qg_dmsgd": "momentum", "slowmo": "slow_momentum"}
 # The rate of a user's own optimizer is not stored. Any value gives the same next step, unless that
 # step's rate is more than twice as large. A power of two rounds nothing.
 _STAND_IN_RATE = 64.0
@@ -86,26 +90,29 @@ def upgraded(
 
     `wanted` has the leaves of the state to restore into, or some of them, by dotted path.
     """
-    theirs, ours = _matches(saved), {match[2] for match in _matches(wanted)}
-    if not ours - {"momentum"}:
-        return dict(saved)
-    arrays = dict(saved)
-    for name in wanted.keys() - saved.keys():
-        state, _, field = name.rpartition(".")
-        if field == LAST_RATE and (state, "velocity") in {x.group(1, 2) for x in theirs}:
-            arrays[name] = np.zeros(nodes)  # The next step does not rescale the momentum.
-    saved_rate = functools.cache(lambda: _saved_rate(folder, step))
-    for match in theirs:
+    arrays, theirs = dict(saved), _matches(saved)
+    for state in lack_last_rate(saved, wanted):
+        arrays[f"{state}.{LAST_RATE}"] = np.zeros(nodes)  # The next step does not rescale.
+    current = {match[1] for match in theirs if match[2] == LAST_RATE}
+    former = [match for match in theirs if match[2] in _RENAMED and match[1] not in current]
+    if not former:
+        return arrays
+    name, named_rate = _saved_method(folder, step)
+    ours = {match[2] for match in _matches(wanted)}
+    for match in former:
         state, field, parameter = match.groups("")
-        if field != "momentum" or "momentum" in ours:
+        rate = None if state.startswith("opt_state.fragments.") else named_rate
+        if rate is None:  # Only the state to restore into tells which method this is.
+            applies = field not in ours and not ours.isdisjoint([_RENAMED[field], LAST_RATE])
+        else:
+            applies = field == _FIELD_OF.get(name)
+        if not applies:
             continue
-        rate = None if state.startswith("opt_state.fragments.") else saved_rate()
-        if rate is None and LAST_RATE in ours:
-            rate = _STAND_IN_RATE
         scale = _STAND_IN_RATE if rate is None else rate
-        arrays[f"{state}.velocity{parameter}"] = _ScaledArray(**vars(saved[match[0]]), factor=scale)
+        scaled = _ScaledArray(**vars(saved[match[0]]), factor=scale)
+        arrays[f"{state}.{_RENAMED[field]}{parameter}"] = scaled
         arrays[f"{state}.{LAST_RATE}"] = np.full(nodes, scale)
-        if rate is not None:  # Otherwise it remains, so that the restore is refused.
+        if rate is not None or LAST_RATE in ours:  # Otherwise it remains, and a restore is refused.
             del arrays[match[0]]
     return arrays
 
@@ -121,9 +128,10 @@ def _matches(names: Iterable[str]) -> list[re.Match[str]]:
     return [match for match in map(_FIELD.fullmatch, names) if match]
 
 
-def _saved_rate(folder: storage.Path, step: int) -> float | None:
-    """Returns the rate of the step before a checkpoint, if the run's config determines it."""
+def _saved_method(folder: storage.Path, step: int) -> tuple[str, float | None]:
+    """Returns a run's algorithm, and the rate of the step before a checkpoint if that is known."""
     content = storage.read_if_exists(folder / "config.json")
     if content is None:
-        return None
-    return factories.named_rate(serialization.to_config(json.loads(content)), step - 1)
+        return factories.OWN, None
+    config = serialization.to_config(json.loads(content))
+    return config.algorithm.name, factories.named_rate(config, step - 1)

@@ -247,10 +247,10 @@ def test_slowmo_at_a_vanished_rate_moves_towards_the_mean_and_keeps_its_momentum
     def steps(x):
         anchor, state = x, tx.init(x)
         updates, state = tx.update(jnp.ones_like(x), state, x, phase=0)
-        kept = state.inner.slow_momentum
+        kept = state.inner.slow_velocity
         x = x + updates
         updates, after = tx.update(jnp.ones_like(x), state, x, phase=0)
-        return x, kept, after.inner.slow_momentum, after.inner.anchor, x + updates, anchor
+        return x, kept, after.inner.slow_velocity, after.inner.anchor, x + updates, anchor
 
     x, kept, u, anchor, end, _ = execution_modes.lift(steps, "simulate", N)(X0.astype(np.float32))
     np.testing.assert_array_equal(u, kept)

@@ -21,9 +21,9 @@ GENTLE = np.array([0.005, 0.01, 0.015, 0.02, 0.02, 0.002, 0.002, 0.003])
 ABRUPT = np.array([0, 0, 0.005, 0.02, 0.02, 0, 0, 0.02, 2e-5, 0.02, 0.02])
 
 
-def _expected(name, rates, **options):
+def _expected(name, rates, x0=X0, **options):
     gradient = reference.least_squares_gradient(A, B)
-    return reference.trajectory(name, lambda _: W, X0, gradient, rates.item, len(rates), **options)
+    return reference.trajectory(name, lambda _: W, x0, gradient, rates.item, len(rates), **options)
 
 
 def _decentlam(rates, lift="simulate", **options):
@@ -62,6 +62,22 @@ def test_both_forms_of_decentlam_equal_their_references_at_abrupt_rates():
 def test_decentlam_reaches_consensus_while_the_rate_stays_at_zero():
     last = _decentlam(np.zeros(100), momentum=0.6)[-1]
     np.testing.assert_allclose(last, np.tile(X0.mean(axis=0), (N, 1)), rtol=0, atol=1e-4)
+
+
+@pytest.mark.parametrize("rates", [GENTLE, ABRUPT], ids=["gentle", "abrupt"])
+@pytest.mark.parametrize("name", ["qg_dmsgd", "slowmo"])
+def test_the_other_methods_equal_their_references(name, rates):
+    options, graph, x0 = execution_modes.ALGORITHMS[name][1], RING, X0
+    if name == "slowmo":
+        graph, x0 = jaxdec.topology.with_mean(RING, every=2), np.tile(X0[0], (N, 1))
+    with jax.enable_x64(True):
+        tx = jaxdec.algorithms.by_name(
+            name, jaxdec.Gossip(graph), jnp.asarray(rates).take, **options
+        )
+        found = execution_modes.run(tx, graph, "simulate", x0, (A, B), len(rates), "strict")
+    every = {"every": 2} if name == "slowmo" else {}
+    expected = _expected(name, rates, x0, **options, **every)
+    np.testing.assert_allclose(found, expected, rtol=0, atol=1e-12)
 
 
 def _descend(tx, rates=GENTLE):
@@ -104,10 +120,12 @@ def test_the_gradient_with_respect_to_the_rate_is_that_of_momentum_sgd():
     np.testing.assert_allclose(found, slope(lambda x: optax.sgd(x, 0.9)), rtol=1e-3)
 
 
-def test_a_warm_restart_does_not_blow_up_the_rounding_of_messages():
+@pytest.mark.parametrize("name", ["decentlam", "qg_dmsgd", "slowmo"])
+def test_a_warm_restart_does_not_blow_up_the_momentum(name):
     targets = jnp.float32(1 + np.random.default_rng(0).normal(size=(N, 64)))
     schedule = optax.join_schedules([optax.cosine_decay_schedule(0.01, 400)] * 2, [400])
-    tx = jaxdec.algorithms.decentlam(jaxdec.Gossip(RING, wire_dtype="bfloat16"), schedule)
+    graph = jaxdec.topology.with_mean(RING, every=10) if name == "slowmo" else RING
+    tx = jaxdec.algorithms.by_name(name, jaxdec.Gossip(graph, wire_dtype="bfloat16"), schedule)
 
     def train(x, target):
         def step(carry, t):
@@ -119,7 +137,7 @@ def test_a_warm_restart_does_not_blow_up_the_rounding_of_messages():
         return x, losses
 
     losses = jaxdec.nodes.simulate(train)(jnp.zeros_like(targets), targets)[1].mean(axis=0)
-    assert losses[400:].max() < 1.1 * losses[399]
+    assert losses[400:].max() < 1.05 * losses[100:400].max()
 
 
 def _fit_fields(**options):

@@ -97,6 +97,28 @@ def test_a_restore_converts_the_momentum(name, rescales, program):
     check(result, expected(forms, np.where(is_saved, RATES, 0.5)))
 
 
+@pytest.mark.parametrize("name", ["qg_dmsgd", "slowmo"])
+def test_a_momentum_that_was_divided_by_the_rate_restores_and_resumes(name, program):
+    def after(rates):
+        outer = dict(every=2, slow_momentum=0.5, slow_learning_rate=1) if name == "slowmo" else {}
+        problem = lambda _: W, 0 * TARGETS, lambda x, _: x - TARGETS, rates.item, 8
+        return reference.trajectory(name, *problem, momentum=0.5, **outer)[-1]
+
+    fields = program["named"](name, learning_rate=0.5) | dict(schedule="constant", restore=name)
+    restored = program["fit"](name, **fields, workdir=None)
+    check(restored, after(np.where(np.arange(8) < SAVED, RATES, 0.5)))
+    check(program["fit"](name), after(RATES))
+
+
+def test_an_all_reduce_takes_over_the_papers_momentum(program):
+    fields = program["named"]("allreduce") | dict(restore="rescaled")
+    x, momentum = 0, 0  # The mean model of DecentLaM follows momentum SGD on this loss.
+    for rate in RATES:
+        momentum = 0.5 * momentum + x - TARGETS.mean(axis=0)
+        x = x - rate * momentum
+    check(program["fit"]("rescaled", **fields, workdir=None), [x] * 4)
+
+
 def test_a_momentum_whose_rate_is_unknown_is_not_converted(program):
     fields = program["wrapped"](rescale_momentum=False) | dict(restore="wrapped_rescaled")
     with pytest.raises(ConfigError, match="do not match this run's state"):

@@ -183,7 +183,15 @@ def _da_dmsgd(s, t, X, G, W, lr, *, momentum):
     return W @ (X - lr * s["m"])
 
 
+def _shrink(s, name, lr):
+    """Shrinks a momentum so that its product with the rate at most doubles."""
+    if lr > 2 * s["last_rate"] > 0:
+        s[name] = s[name] * 2 * s["last_rate"] / lr
+    s["last_rate"] = lr or s["last_rate"]
+
+
 def _slowmo(s, t, X, G, W, lr, *, every, momentum, slow_momentum, slow_learning_rate):
+    _shrink(s, "u", lr)
     if t == 0:
         s["x0"] = X
     if (t + 1) % every:
@@ -199,6 +207,7 @@ def _slowmo(s, t, X, G, W, lr, *, every, momentum, slow_momentum, slow_learning_
 
 def _qg_dmsgd(s, t, X, G, W, lr, *, momentum, mu=None):
     mu = momentum if mu is None else mu
+    _shrink(s, "m", lr)
     X_next = W @ (X - lr * (G + momentum * s["m"]))
     if lr != 0:
         s["m"] = mu * s["m"] + (1 - mu) * (X - X_next) / lr

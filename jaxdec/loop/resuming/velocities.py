@@ -9,7 +9,7 @@ from jaxdec.config import factories
 from jaxdec.workdir import workdir
 
 Config = dict[str, Any]
-_WITH_VELOCITY = ("decentlam",)
+_WITH_VELOCITY = ("decentlam", "qg_dmsgd")
 
 
 def last_rate(before: Config, step: int) -> float:
@@ -20,13 +20,13 @@ def last_rate(before: Config, step: int) -> float:
 def factors(before: Config, now: Config, step: int) -> dict[str, float]:
     """Returns the factor between a "velocity" and an all-reduce's "trace", by the one to fill.
 
-    It is empty unless a run switches between the two, and the configs determine both rates.
+    It is empty unless a run switches between the two, and the configs determine the rates.
     """
     if not workdir.is_switch(before, now):
         return {}
     last = factories.named_rate(ConfigDict(before), step - 1)
     rate = factories.named_rate(ConfigDict(now), step)
-    if last is None or rate is None:
+    if rate is None:
         return {}
     if now["algorithm"]["name"] in _WITH_VELOCITY:
         return {"velocity": rate}
