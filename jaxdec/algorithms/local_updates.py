@@ -156,7 +156,7 @@ class FragmentState(NamedTuple):
 class LocalStepsState(NamedTuple):
     """State of `local_steps`."""
 
-    steps: jax.Array  # The number of completed steps, an int32 scalar.
+    steps: jax.Array  # The number of steps completed on this schedule, an int32 scalar.
     inner: optax.OptState
     fragments: tuple[FragmentState, ...]
 
@@ -262,8 +262,7 @@ class LocalSteps:
             if not delay:
                 _, old = start(i, updates, old)
             result = exchanged or self.exchange(old, self.schedule.round_at(step), key, **extra)
-            if self.schedule.offsets[i] + delay >= every:
-                # The schedule is periodic, but in the first period nothing has been sent yet.
+            if delay:  # The schedule is periodic, but nothing was sent before the state began.
                 unchanged = optax.tree.zeros_like(old.anchor), old
                 result = optax.tree.where(state.steps >= delay, result, unchanged)
             change, fragment = result

@@ -307,3 +307,17 @@ def test_the_momentum_survives_switches_between_decentlam_and_an_all_reduce(tmp_
             momentum = 0.5 * momentum + x - 1
             x -= rate * momentum
         assert result.model["w"] == pytest.approx(x, rel=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("before", "steps"), [(0, 4), (1, 5)])
+def test_a_longer_delay_repeats_no_outer_step(before, steps, tmp_path):
+    """No exchange is pending, so at a rate of 0 nothing moves. The second run also resumes."""
+    fields = dict(local_steps=4, outer="diloco", topology="complete")
+    saved = _fit(workdir=tmp_path / "a", steps=steps, delay=before, **fields).model["w"]
+    fields |= dict(optimizer=optax.sgd(0.0), restore=tmp_path / "a", workdir=tmp_path / "b")
+    fields |= dict(delay=3, steps=8, eval_every=1, check_workdir=False)
+    with pytest.raises(ZeroDivisionError):
+        _fit(callbacks=[_fail], **fields)
+    assert saved
+    assert _fit(**fields).model["w"] == pytest.approx(saved)

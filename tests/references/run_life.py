@@ -158,6 +158,7 @@ class State:
 
     def __init__(self, problem, setting):
         self.problem, self.setting = problem, setting
+        self.pending_from = 0  # Exchanges that would have started before this step are not applied.
         self.step = self.restarted = self.sent = self.drift = self.mean_drift = 0
         offsets = np.outer(problem.spread * np.arange(setting.nodes), problem.uses > 0)
         self.x = problem.initial + offsets
@@ -205,6 +206,10 @@ class State:
         if n != old.nodes or (is_new_graph and self.problem.algorithm in ("sgp", "relay_sgd")):
             state.restarted = self.step
             state.inner.pop("w", None)
+        if (old.local_steps, old.fragments) != (new.local_steps, new.fragments):
+            state.pending_from = self.step
+        elif new.delay > old.delay:
+            state.pending_from = max(self.pending_from, self.step - old.delay)
         is_kept = old.outer == new.outer or {old.outer, new.outer} == {"diloco", "nesterov"}
         if old.local_steps is None or not is_kept:
             anchor = self.x if old.local_steps is None else self.outer["anchor"]
@@ -276,7 +281,7 @@ class State:
         for i, part in enumerate(self._fragments()):
             offset = (i + 1) * setting.local_steps // setting.fragments - 1
             round_, position = divmod(t - setting.delay, setting.local_steps)
-            if position == offset and round_ < 0:  # The step is periodic, and sends in vain.
+            if position == offset and t - setting.delay < self.pending_from:  # It sends in vain.
                 self._send_fragment(matrix(round_), part)
             elif position == offset:
                 sent = (outer["snapshot"] if setting.delay else self.x)[:, part]

@@ -14,6 +14,7 @@ from jaxdec.algorithms import outer as outers
 from jaxdec.algorithms import table
 from jaxdec.algorithms.rescaling import LAST_RATE
 from jaxdec.config import factories, serialization
+from jaxdec.distributed import engine_table
 from jaxdec.gossip import feedback
 from jaxdec.loop.resuming import moments, velocities
 from jaxdec.run.optimizer import infinite_entries
@@ -54,6 +55,7 @@ class Conversion:
       mismatch: Describes an array that cannot be converted, if there is one.
       needs_mean: Whether the saved nodes differ, but those of the run must be equal.
       factors: What some of the saved arrays are multiplied by.
+      limits: The largest values of some of the saved arrays.
       by_label: The saved node from which each node starts, if labels decide that.
     """
 
@@ -66,6 +68,7 @@ class Conversion:
     mismatch: str | None = None
     needs_mean: bool = False
     factors: dict[str, float] = dataclasses.field(default_factory=dict)
+    limits: dict[str, int] = dataclasses.field(default_factory=dict)
     by_label: list[int] | None = None
 
     def state(
@@ -92,6 +95,7 @@ class Conversion:
                 names = [name for name in names if name not in arrays]
         for name in sorted(self.factors.keys() & wanted.keys()):
             arrays[name] = (self.factors[name] * arrays[name]).astype(wanted[name].dtype)
+        arrays |= {name: arrays[name].clip(max=x) for name, x in self.limits.items()}
         if self.program.objective.has_infinite:  # Some anchors may be copies of the parameters.
             for name in self.averaged & wanted.keys():
                 arrays[name] = infinite_entries.zeroed(arrays[name])
@@ -279,10 +283,27 @@ class _Planner:
                     result.saved_names.pop(name, None)
                     result.counters.add(name)
 
+    def _match_pending(self) -> None:
+        """Lets only the delayed exchanges finish that the saved run has started and not finished.
+
+        An exchange takes effect if the state's count of steps reaches back to its start.
+        """
+        result, before, now, name = self._result, self._before, self._now, "opt_state.steps"
+        if result.program.settings.traits.uses_hub:
+            result.counters.add(name)
+            return
+        old, new = ((x["local_steps"], x["outer"]["fragments"]) for x in (before, now))
+        if old != new or engine_table.row(before["engine"]).uses_hub:
+            result.constants[name] = 0
+            return
+        result.saved_names[name] = name
+        if before["outer"]["delay"] < now["outer"]["delay"]:
+            result.limits[name] = before["outer"]["delay"]
+
     def _match_outer(self) -> None:
         """Keeps the outer optimizer's state if it fits, however it was split into fragments."""
         result, outer = self._result, self._now["outer"]["name"]
-        result.counters.add("opt_state.steps")
+        self._match_pending()
         keys = {
             name: _FRAGMENT.sub("", name) for name in _under("opt_state.fragments", self._wanted)
         }
