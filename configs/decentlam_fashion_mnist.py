@@ -19,8 +19,8 @@ import jaxdec
 from jaxdec.recipes import _tuning
 from jaxdec.recipes.default import MOMENTUM_METHODS
 
-IMAGES, EPOCHS = 60_000, 8
-BATCHES = (256, 1024, 4096)
+IMAGES, EPOCHS = 60_000, 6
+BATCHES = (512, 2048, 8192)
 PARTITIONS = ({"data.partition": "iid"}, {"data.partition": "dirichlet", "data.alpha": 0.1})
 # Every method gets five rates. These take larger or smaller steps than the others at equal rates.
 LOWEST_RATES = {"PmSGD + LARS": 2.5, "SlowMo": 0.0125, "QG-DmSGD": 0.05}
@@ -29,7 +29,7 @@ LOWEST_RATES = {"PmSGD + LARS": 2.5, "SlowMo": 0.0125, "QG-DmSGD": 0.05}
 def get_config() -> ConfigDict:
     config = jaxdec.default_config()
     config.nodes = 8
-    config.batch_size = 1024
+    config.batch_size = 2048
     config.steps = EPOCHS * IMAGES // config.get_ref("batch_size")
     config.schedule.name = "cosine"
     config.schedule.warmup_steps = config.get_ref("steps") // 10
@@ -41,7 +41,7 @@ def get_config() -> ConfigDict:
     config.algorithm.weight_decay = 1e-4
 
     config.data.name = "fashion_mnist"
-    config.model.hidden = (64,)
+    config.model.hidden = (32,)
 
     config.log_every = 50
     config.eval_every = config.get_oneway_ref("steps")

@@ -6,6 +6,8 @@ Run: python -m experiments.ad_psgd.many_workers
 Adds to results.jsonl, and updates the README's tables and averages.png. Finished runs are skipped.
 """
 
+import pathlib
+import tempfile
 from typing import Any
 
 import numpy as np
@@ -13,13 +15,14 @@ from matplotlib.figure import Figure
 from ml_collections import ConfigDict
 
 from experiments.ad_psgd import run
-from experiments.study import Cell, Study, difference, markdown, mean_and_error, report
+from experiments.study import Cell, Study, difference, markdown, mean_and_error, read_lines, report
 from jaxdec.errors import TrainingDivergedError
 from jaxdec.loop.run_context import keep_compiled
 from jaxdec.studies.outcome import RATE
 from jaxdec.studies.tuning import MethodResult
+from jaxdec.trainer.trainer import simulate
 
-GPUS, PER_HOST, EPOCHS, BYTES = 128, 4, 10, 102.2e6
+GPUS, PER_HOST, IMAGES, EPOCHS, BYTES = 128, 4, 60_000, 10, 102.2e6
 PAPER = run.METHODS["AD-PSGD"] | {"topology.name": "odd_hops"}
 # A host is one worker, with four times the batch and a quarter of the bytes.
 FAST = {"nodes": GPUS // PER_HOST, "clock.workers_per_host": 1}
@@ -41,9 +44,11 @@ TARGETS = (0.78, 0.80, 0.83)
 
 def get_config() -> ConfigDict:
     """Returns the config for hosts with four GPUs and one shared card of 25 Gbit/s."""
-    config = run.trained_config()
+    config = run.get_config()
+    config.data.name, config.model.hidden = "fashion_mnist", (64,)
+    config.schedule.name, config.algorithm.weight_decay = "cosine", 1e-4
     config.nodes, config.batch_size = GPUS, 32 * GPUS
-    config.steps = EPOCHS * run.IMAGES // config.batch_size
+    config.steps = EPOCHS * IMAGES // config.batch_size
     config.schedule.warmup_steps = config.steps // 10
     config.eval_every, config.eval_nodes = 5, False
     config.clock.bandwidth, config.clock.workers_per_host = 25e9 / 8, PER_HOST
@@ -69,12 +74,15 @@ training = Study(
 
 def train(config: ConfigDict) -> dict[str, Any]:
     """Returns the figures of a run that the tables need."""
-    try:
-        line = run.train(config)
-    except TrainingDivergedError:
-        return {"eval/accuracy": 0.0}
-    kept = "eval/accuracy", "virtual_seconds", "exchanges", "nodes", "steps", "jax", "curve"
-    return {name: line[name] for name in kept if name in line}
+    with tempfile.TemporaryDirectory() as folder:
+        try:
+            summary = simulate(config, folder)
+        except TrainingDivergedError:
+            return {"eval/accuracy": 0.0}
+        lines = read_lines(pathlib.Path(folder), "metrics.jsonl")
+    curve = [[x["virtual_seconds"], x["eval/accuracy"]] for x in lines if "eval/loss" in x]
+    kept = "eval/accuracy", "virtual_seconds", "exchanges", "nodes", "steps", "jax"
+    return {name: summary[name] for name in kept if name in summary} | {"curve": curve}
 
 
 def _averages(outcome: MethodResult) -> np.ndarray:

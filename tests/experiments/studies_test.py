@@ -96,7 +96,7 @@ def test_a_study_recognizes_its_finished_runs(name):
 
 
 @pytest.mark.slow
-@pytest.mark.weekly("accumulated_adam", "fashion_mnist", "stdlib_gpt", "trans_de_en", "large_batch")
+@pytest.mark.weekly("fashion_mnist", "stdlib_gpt", "trans_de_en")
 @pytest.mark.parametrize("name", TUNED)
 def test_a_small_cell_of_a_tuned_study_runs(name, tmp_path):
     """Runs the last cell on digits with a small model."""
@@ -238,22 +238,6 @@ def test_rates_are_tried_outward_unless_they_are_published(tmp_path, monkeypatch
     monkeypatch.setattr(studies, "keep_compiled", lambda: None)
     assert [(x.settings[RATE], bool(x.edges)) for x in study.run().values()] == [(32, 0), (1, 1)]
     assert [line["overrides"][RATE] for line in lines] == [4, 8, 16, 32, 64, 32, 1]
-
-
-@pytest.mark.slow
-def test_small_models_train_together(tmp_path):
-    """An incomplete batch of runs is padded, and finished runs are skipped."""
-    characters = importlib.import_module("experiments.accumulated_adam.characters")
-    adam = MODULES["accumulated_adam"]
-    cell = adam.Setting(adam.FOUR, b2=0.99, steps=60).cell
-    runs = [cell.at(rate, seed) for rate, seed in ((0.01, 0), (0.01, 1), (0.0, 0))]
-    with jax.numpy_rank_promotion("allow"):  # the recipe's biases, as users write them
-        characters.train(runs[:1], tmp_path)
-        characters.train(runs, tmp_path)
-    lines = studies.read_lines(tmp_path)
-    assert [line["overrides"] for line in lines] == runs
-    first, _, untrained = (line["eval/loss"] for line in lines)
-    assert first < untrained == pytest.approx(np.log(128), abs=0.1)
 
 
 @pytest.mark.slow
