@@ -26,7 +26,7 @@ def scored(workdir, loss):
         loss,
         train=ROWS,
         test=ROWS,
-        optimizer=lambda gossip: jaxdec.algorithms.decentlam(gossip, 0.02),
+        optimizer=lambda gossip: jaxdec.algorithms.decentlam(gossip, 0.02, rescale_momentum=False),
         callbacks=[jaxdec.KeepBest()],
         steps=4,
         eval_every=2,
