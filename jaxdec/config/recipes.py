@@ -23,7 +23,7 @@ def files() -> dict[str, pathlib.Path]:
         path.stem: path
         for folder in reversed(folders())
         for path in sorted(folder.glob("*.py"))
-        if path.stem not in ("__init__", "_derived", "_tiny")
+        if path.stem not in ("__init__", "_derived", "_tiny", "_tuning")
     }
 
 

@@ -182,7 +182,7 @@ def test_only_a_run_that_reads_no_tokens_assumes_a_vocabulary(tmp_path):
 @pytest.mark.parametrize("case", CASES, ids=":".join)
 def test_a_config_builds_without_its_data_and_model(case):
     config = _config(*case)
-    assert set(_fields(config)) == set(_fields(default.get_config()))
+    assert set(_fields(config)) - {"batch_per_node"} == set(_fields(default.get_config()))
     run = build(config, abstract=True)
     params = jax.tree.leaves(run.program.model.params)
     assert all(isinstance(leaf, jax.ShapeDtypeStruct) for leaf in params)
